@@ -163,9 +163,10 @@ class Client(RedirectableClient):
                 same xid and content run one transaction and return its outcome, even a Cancel.
             store: a function of (tx, session) that writes your own rows, which are committed if and
                 only if the transaction is confirmed. The fence of the client's `participant` runs
-                it after all Tries, as it runs a handler; a blocking fence does so on a thread. `tx`
-                is an `Outcome` with the xid and the results of the Tries. The function's result
-                becomes `Outcome.value`. See the guide "Your own rows".
+                it after all Tries, and at most once per call; a blocking fence does so on a thread.
+                `tx` is an `Outcome` with the xid and the results of the Tries. The function's
+                result becomes `Outcome.value`, so it must raise to cancel the transaction. See the
+                guide "Your own rows".
             timeout: seconds until an undecided transaction is cancelled; the coordinator's default
                 if not given.
             labels: keys and values by which operators can search; not part of the identity.
@@ -183,8 +184,8 @@ class Client(RedirectableClient):
         If a Confirm is decided, but is stuck or not settled within the request timeout, the outcome
         is returned with `confirmed` true and `settled` false. Raises TransactionCancelled with the
         refusing branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a
-        RequestRefused for an invalid request. An exception of `store` or of its COMMIT is raised
-        once it has cancelled the transaction.
+        RequestRefused for an invalid request. An exception of `store` or of its COMMIT, including a
+        deadlock, is raised once it has cancelled the transaction.
         """
         if not independent:
             reject_nesting()

@@ -167,8 +167,8 @@ class Execution:
     async def _commit(self, local: LocalCommit, grant: Grant) -> tuple[Outcome, LocalResult]:
         """Run the function unless the transaction is decided, and return the decided outcome.
 
-        After a transient error it repeats the Try, as the coordinator would repeat a call. Even a
-        Confirm forbids a run, because cleanup may have deleted the row of the first run.
+        The Try is retried only if it has failed before the function started. Even a Confirm forbids
+        a run, because cleanup may have deleted the fence row of the request that stored the order.
         """
         result = LocalResult()
         failures = 0

@@ -32,7 +32,7 @@ class LocalResult(NamedTuple):
     error: Exception | None = None
     # Whether the error is that of the function or its COMMIT, which the caller may want to catch.
     is_callers_error: bool = False
-    # Whether another run may succeed, as after a lost connection.
+    # Whether the Try has failed before the function started, and a retry may succeed.
     is_transient: bool = False
 
 

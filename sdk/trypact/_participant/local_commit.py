@@ -13,7 +13,6 @@ from trypact._branch import Branch
 from trypact._call import IncomingCall, Ok, PendingType, Refused, decode_result, encode_checked
 from trypact._client.branches import saga
 from trypact._client.local_commit import Grant, LocalResult
-from trypact._database.errors import is_interruption, is_lock_timeout
 from trypact._database.running_handler import in_users_thread, running_transaction
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.databases import OtherFence
@@ -34,7 +33,7 @@ from trypact.errors import (
 )
 from trypact.fence._fence import Fence
 from trypact.fence._rules import Claim, HandlerResult
-from trypact.fence._store import ClaimHandler, Work
+from trypact.fence._store import Work
 from trypact.payload import decode, encode
 from trypact.payload._encoding import require_decodable
 from trypact.v1 import initiator_pb2
@@ -206,7 +205,11 @@ class StoreFunction:
     # ------------------------------------------------------------ the Try
 
     def run(self, grant: Grant, timeout_s: float) -> LocalResult:
-        """Run the function, unless the fence already has an answer."""
+        """Run the function, unless the fence already has an answer.
+
+        No error is retried once the function has started, because a rollback does not undo its
+        changes to the caller's objects.
+        """
         has_started = False
 
         def invoke(jobs: object, handle: object) -> list[object]:
@@ -218,14 +221,11 @@ class StoreFunction:
             return self._runner.run_claimed(invoke, claims, handle)
 
         try:
-            return self._try(grant, timeout_s, handler)
-        except TryTooLate as error:
-            return LocalResult(error=error, is_transient=True)
-        except FenceUnavailable as error:
-            cause = error.__cause__
-            if not (has_started and isinstance(cause, Exception)):
+            return self._try(grant, timeout_s, Work(handler, may_retry=lambda: not has_started))
+        except (TryTooLate, FenceUnavailable) as error:
+            if not has_started:
                 return LocalResult(error=error, is_transient=True)
-            return LocalResult(error=cause, is_callers_error=True, is_transient=_may_pass(cause))
+            return LocalResult(error=_database_error(error), is_callers_error=True)
         except Exception as error:
             return LocalResult(error=error, is_callers_error=True)
 
@@ -234,20 +234,20 @@ class StoreFunction:
         # Other initiators receive this text, so it lacks the exception's message.
         refusal = _not_committed(f"{_SUBJECT} has failed with {type(failed.error).__name__}")
         try:
-            stored = self._try(grant, 0, lambda claims, handle: [refusal])
+            stored = self._try(grant, 0, Work(lambda claims, handle: [refusal]))
         except Exception:
             # After a report without an answer, the coordinator's call stores the refusal.
             return failed
         return failed._replace(answer=stored.answer, fence_id=stored.fence_id)
 
-    def _try(self, grant: Grant, timeout_s: float, handler: ClaimHandler[Any]) -> LocalResult:
+    def _try(self, grant: Grant, timeout_s: float, work: Work[Any]) -> LocalResult:
         """Return the fence's answer. Raises TryTooLate, and the errors of `Fence.run`."""
         call = self._call(grant.tx.xid)._replace(
             payload=encode(self._database),
             not_after_us=grant.requested_at_us + GRANT_LIFETIME_US,
             timeout_ms=round(max(timeout_s, _LOCK_WAIT_S_MIN) * 1_000),
         )
-        work = Work(handler, subject=_SUBJECT, on_lock_wait=self._report_lock_wait)
+        work = work._replace(subject=_SUBJECT, on_lock_wait=self._report_lock_wait)
         with self._context():
             fence_id = self._identify(grant.fence_id)
             (answer,) = self._runner.databases.fence(self._database).run([call], work)
@@ -314,6 +314,8 @@ def _require_no_atomic(fence: Fence) -> None:
         )
 
 
-def _may_pass(error: Exception) -> bool:
-    """Whether an error is a conflict or a lost connection, and no limit that the caller has set."""
-    return is_interruption(error, "", may_lock=False) and not is_lock_timeout(error)
+def _database_error(error: Exception) -> Exception:
+    """Return the error that the fence has wrapped, which the caller's `except` clause expects."""
+    while isinstance(error, FenceUnavailable) and isinstance(error.__cause__, Exception):
+        error = error.__cause__
+    return error

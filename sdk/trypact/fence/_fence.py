@@ -159,7 +159,9 @@ class Fence(Generic[HandleT]):
         (call,) = calls
         try:
             (outcome,) = self._retry(
-                partial(self._attempt, calls, work), partial(work.on_lock_wait, call)
+                partial(self._attempt, calls, work),
+                partial(work.on_lock_wait, call),
+                work.may_retry,
             )
         except Refuse as raised:
             refusal = raised
@@ -168,7 +170,8 @@ class Fence(Generic[HandleT]):
         if not rules.is_refusal_final(call):
             return [Refused(refusal.reason, refusal.failed)]
         # The handler's writes are rolled back, and a second transaction stores the refusal.
-        return self.run(calls, work._replace(handler=lambda claims, handle: [refusal]))
+        refusing = work._replace(handler=lambda claims, handle: [refusal], may_retry=lambda: True)
+        return self.run(calls, refusing)
 
     def _attempt(
         self, calls: Sequence[IncomingCall], work: Work[HandleT], *, may_discard: bool = False
@@ -254,7 +257,10 @@ class Fence(Generic[HandleT]):
         return [RUN_INDIVIDUALLY] * len(calls)
 
     def _retry(
-        self, attempt: Callable[[], ResultT], on_lock_wait: Callable[[], None] = lambda: None
+        self,
+        attempt: Callable[[], ResultT],
+        on_lock_wait: Callable[[], None] = lambda: None,
+        may_retry: Callable[[], bool] = lambda: True,
     ) -> ResultT:
         """Run a local transaction, and retry it if the database aborts it for a concurrent one.
 
@@ -271,7 +277,8 @@ class Fence(Generic[HandleT]):
                     raise
                 if is_lock_wait(error):
                     on_lock_wait()
-                if error_class is ErrorClass.UNAVAILABLE or failures == ATTEMPTS_MAX:
+                is_last = failures == ATTEMPTS_MAX or not may_retry()
+                if error_class is ErrorClass.UNAVAILABLE or is_last:
                     raise FenceUnavailable(driver_message(error)) from error
                 logger.debug("retrying a local transaction: %s", driver_message(error))
                 # Random, so that the two transactions do not collide again.

@@ -92,6 +92,8 @@ class Work(NamedTuple, Generic[HandleT]):
     batch_lock_wait_ms: int = 0
     # Receives a call whose wait for a lock has failed; without its xid if it stands for a batch.
     on_lock_wait: Callable[[IncomingCall], None] = lambda call: None
+    # Whether the fence may retry a single call that the database has aborted, as in a deadlock.
+    may_retry: Callable[[], bool] = lambda: True
 
 
 class RowStore(Protocol[HandleT]):

@@ -15,12 +15,14 @@ import grpc
 import pytest
 import trypact
 from django.db import IntegrityError as DjangoIntegrityError
+from django.db import OperationalError as DjangoOperationalError
 from django.db import connections, transaction
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import String, make_url, text
-from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.util import await_only
 from trypact import errors
 from trypact._participant.local_commit import GRANT_LIFETIME_US, StoreFunction
 from trypact.contrib.http import status_of
@@ -42,6 +44,7 @@ from tests.support.world import FAST, Frozen, World, freeze
 
 ALL = (*ENGINES, *ASYNC, *DJANGO)
 SERVERS = tuple(name for name in ALL if "sqlite" not in name)
+DATABASE_ERRORS = (DBAPIError, DjangoOperationalError)
 UNPAID = (100, 0)
 PAID = (90, 0)
 FREEZE = trypact.Action("bank.freeze", request=dict, result=Frozen)
@@ -122,6 +125,10 @@ def write(tx: trypact.Outcome, handle: Any) -> int:
         return order.id
     execute(handle, f"INSERT INTO orders (xid) VALUES ('{tx.xid}')")
     return 1
+
+
+def connection_of(handle: Any) -> Any:
+    return handle.connection() if isinstance(handle, Session) else handle
 
 
 def raising(error: Exception) -> Callable[[trypact.Outcome, Any], None]:
@@ -368,48 +375,56 @@ async def test_django_order_opens_no_connection_for_the_time_of_its_tries(
     assert during_tries is None
 
 
-@on(["postgresql", "mysql", "mariadb", "django postgresql", "django mysql"])
-async def test_function_runs_again_after_a_deadlock(orders: Orders, world: World) -> None:
+@on(SERVERS)
+async def test_deadlock_cancels_the_order_without_a_second_run(
+    orders: Orders, world: World
+) -> None:
     orders.sql("INSERT INTO stock VALUES ('x', 0, 0, 0), ('y', 0, 0, 0)")
-    both_have_a_lock = threading.Barrier(2)
+    both_have_a_lock = threading.Barrier(2, timeout=SECONDS_MAX)
+    runs = []
+
+    def store(tx: trypact.Outcome, handle: Any) -> int:
+        connection = connection_of(handle)
+        execute(connection, f"SELECT 1 FROM stock WHERE sku = '{tx.xid[0]}' FOR UPDATE")
+        runs.append(tx.xid)
+        if len(runs) <= 2:
+            wait = both_have_a_lock.wait
+            await_only(asyncio.to_thread(wait)) if orders.fence.is_async else wait()
+        execute(connection, f"SELECT 1 FROM stock WHERE sku = '{tx.xid[1]}' FOR UPDATE")
+        return write(tx, handle)
+
+    placing = (orders.place(key, PAY, store=store, wait_until="settled") for key in ("xy", "yx"))
+    ends = await asyncio.gather(*placing, return_exceptions=True)
+
+    assert sorted(runs) == ["xy", "yx"]
+    (error,) = (each for each in ends if isinstance(each, DATABASE_ERRORS))
+    assert "deadlock" in str(error).lower()
+    (winner,) = orders.xids
+    assert world.bank.account == PAID
+    victim = winner[::-1]
+    await orders.place(victim, PAY, store=store)
+    assert (orders.xids, world.bank.account) == (sorted([winner, f"{victim}~2"]), (80, 0))
+
+
+@on(SERVERS)
+async def test_hot_row_and_double_clicks_cancel_no_order(orders: Orders, world: World) -> None:
+    orders.sql("INSERT INTO stock VALUES ('hot', 0, 0, 0)")
+    sell = "UPDATE stock SET sold = sold + 1 WHERE sku = 'hot'"
     runs = []
 
     def store(tx: trypact.Outcome, handle: Any) -> int:
         runs.append(tx.xid)
-        connection = handle.connection() if isinstance(handle, Session) else handle
-        execute(connection, f"SELECT 1 FROM stock WHERE sku = '{tx.xid[0]}' FOR UPDATE")
-        if runs.count(tx.xid) == 1:
-            both_have_a_lock.wait(SECONDS_MAX)
-        execute(connection, f"SELECT 1 FROM stock WHERE sku = '{tx.xid[1]}' FOR UPDATE")
+        execute(connection_of(handle), sell)
         return write(tx, handle)
 
-    await asyncio.gather(*(orders.place(key, PAY, store=store) for key in ("xy", "yx")))
+    with orders.engine.begin() as other:
+        execute(other, sell)
+        placing = asyncio.gather(*(orders.place(key, PAY, store=store) for key in "aabbccdd"))
+        await until(lambda: bool(runs))
+    await placing
 
-    assert len(runs) > 2
-    assert (orders.xids, world.bank.account) == (["xy", "yx"], (80, 0))
-
-
-@on(["postgresql"])
-async def test_serializable_orders_do_not_fail_each_other(orders: Orders, world: World) -> None:
-    engine = orders.engine.execution_options(isolation_level="SERIALIZABLE")
-    shop = trypact.Participant("shop", fence=SqlAlchemyFence(engine))
-    all_have_read = threading.Barrier(4)
-    started = set()
-
-    def store(tx: trypact.Outcome, session: Session) -> int:
-        earlier_orders = session.query(Order).count()
-        if tx.xid not in started:
-            started.add(tx.xid)
-            all_have_read.wait(SECONDS_MAX)
-        write(tx, session)
-        return earlier_orders
-
-    async with trypact.Client(world.endpoint, participant=shop) as client:
-        place = partial(client.execute, "order", [PAY], timeout=TIMEOUT_S, store=store)
-        outcomes = await asyncio.gather(*(place(key=key) for key in "abcd"))
-
-    assert sorted(each.value for each in outcomes) == [0, 1, 2, 3]
-    assert (orders.xids, world.bank.account) == (list("abcd"), (60, 0))
+    assert sorted(runs) == orders.xids == list("abcd")
+    assert world.bank.account == (60, 0)
 
 
 async def test_repetition_at_another_coordinator_finishes_the_order(
@@ -442,7 +457,7 @@ async def test_repetition_at_another_coordinator_finishes_the_order(
 async def test_entity_of_a_rolled_back_run_cannot_take_a_payment(
     orders: Orders, world: World, write_is: str
 ) -> None:
-    """SQLAlchemy regards the entity as stored, so it would write nothing in the second run."""
+    """SQLAlchemy regards the entity as stored, so it would write nothing in the caller's retry."""
     await orders.place("old")
     await orders.place("read")
     with Session(orders.engine) as session:
@@ -472,7 +487,21 @@ async def test_entity_of_a_rolled_back_run_cannot_take_a_payment(
 
 
 @on(SERVERS)
-async def test_order_succeeds_once_when_its_commit_loses_its_connection(
+async def test_order_succeeds_when_its_connection_breaks_before_the_function(
+    orders: Orders, world: World
+) -> None:
+    (proxy,) = orders.proxies
+    placing = asyncio.create_task(orders.place("x", HELD))
+    await until(world.bank.holding.is_set)
+    proxy.close_connections()
+    world.bank.release.set()
+    await placing
+
+    assert (orders.xids, world.bank.account) == (["x"], PAID)
+
+
+@on(SERVERS)
+async def test_order_follows_its_commit_when_the_connection_is_lost(
     orders: Orders, world: World
 ) -> None:
     (proxy,) = orders.proxies
@@ -491,10 +520,12 @@ async def test_order_succeeds_once_when_its_commit_loses_its_connection(
     # The server keeps the transaction, and so its locks, until the connection ends.
     await until(lambda: proxy.proxy.cuts == 2)
     proxy.close_connections()
-    await placing
+    with pytest.raises(DATABASE_ERRORS):
+        await placing
+    await orders.client.wait("lost")
 
-    assert (runs.count("kept"), runs.count("lost") > 1) == (1, True)
-    assert (orders.xids, world.bank.account) == (["kept", "lost"], (80, 0))
+    assert runs == ["kept", "lost"]
+    assert (orders.xids, world.bank.account) == (["kept"], PAID)
 
 
 @on(["postgresql", "asyncpg", "mysql", "django postgresql"])

@@ -10,11 +10,11 @@ import pytest
 import trypact
 from fastapi import FastAPI
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import Engine, insert, select
+from sqlalchemy import Engine, create_engine, event, insert, select, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from trypact.contrib.fastapi import Trypact as FastApiTrypact
 from trypact.contrib.flask import Trypact as FlaskTrypact
-from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.fence import SqlAlchemyFence, allow_other_connections, sqlite_engine
 from trypact.testing import Environment, assert_atomic
 
 from tests.system.docs.fragments import NAMES, fragments
@@ -93,7 +93,7 @@ def test_first_example_stores_only_the_paid_attempt(
 
 
 def test_function_changes_a_row_only_through_its_own_session(engine: Engine) -> None:
-    wrong, repaired = fragments("docs/how-to/own-rows.md", "Rules for the function")
+    wrong, repaired, _ = fragments("docs/how-to/own-rows.md", "Rules for the function")
     shop = trypact.Participant("shop", fence=SqlAlchemyFence(engine))
     with Session(engine) as session:
         buyer = session.get(Buyer, 1)
@@ -102,6 +102,53 @@ def test_function_changes_a_row_only_through_its_own_session(engine: Engine) -> 
         for fragment, points in (wrong, 0), (repaired, 1):
             assert env.execute("order", [], store=define(fragment, buyer=buyer)["store"]).confirmed
             assert rows(engine, Buyer) == [(1, points)]
+
+
+def test_function_cancels_the_order_when_its_helper_returns_a_failure(engine: Engine) -> None:
+    *_, fragment = fragments("docs/how-to/own-rows.md", "Rules for the function")
+    results = iter([None, {"error": "coupon_used"}, 7])
+    store = define(fragment, create_order=lambda session: next(results))["store"]
+    shop = trypact.Participant("shop", fence=SqlAlchemyFence(engine))
+
+    with Environment([shop], participant=shop) as env:
+        place_order = partial(env.execute, "order", [], key="a", store=store)
+        with pytest.raises(trypact.TransactionCancelled, match="coupon_used"):
+            place_order()
+        with pytest.raises(trypact.errors.ParticipantError, match="return annotation"):
+            place_order()
+        outcome = place_order()
+
+    assert (outcome.xid, outcome.value) == ("a~3", 7)
+
+
+def test_retry_of_the_view_saves_the_order_after_serialization_failures(
+    postgres_url: str, wallet: trypact.Participant
+) -> None:
+    url = postgres_url.replace("postgresql:", "postgresql+psycopg:")
+    engine = create_engine(url, isolation_level="SERIALIZABLE")
+    Base.metadata.create_all(engine)
+    SqlAlchemyFence(engine).create_tables()
+    with engine.begin() as connection:
+        connection.execute(insert(Buyer).values(id=1, points=0))
+    (view,) = fragments("docs/how-to/own-rows.md", "Store the order in a function")
+    (retry,) = fragments("docs/how-to/own-rows.md", "Retry after a deadlock")
+    names = define(f"{view}\n{retry}", engine=engine, app=FastAPI(), Trypact=FastApiTrypact)
+
+    def add_points(mapper: object, connection: Any, order: Order) -> None:
+        if order.xid in ("a", "a~2"):
+            with allow_other_connections(), engine.begin() as rival:
+                rival.execute(update(Buyer).values(points=Buyer.points + 1))
+        connection.execute(update(Buyer).values(points=Buyer.points + 10))
+
+    event.listen(Order, "before_insert", add_points)
+    try:
+        with Environment([names["shop"], wallet]) as env:
+            assert names["place_order_with_retries"]("a", 500) == 1
+            env.run(assert_atomic)
+        assert (rows(engine, Order), rows(engine, Buyer)) == ([(1, "a~3", "paid a")], [(1, 12)])
+    finally:
+        event.remove(Order, "before_insert", add_points)
+        engine.dispose()
 
 
 def test_flask_view_stores_only_the_paid_attempt(

@@ -294,13 +294,16 @@ class HandlerSessions:
         self._transaction.after_transaction(on_end)
 
     def check_added(self, session: Session, state: InstanceState[Any]) -> None:
-        """Reject an entity of an earlier run, for which the session would write nothing."""
+        """Reject an entity whose write was rolled back, because the session would write nothing.
+
+        A caller that retries only `execute`, instead of its whole view, passes such an entity.
+        """
         if session is not self._sync or state not in _rolled_back:
             return
         if state.has_identity:
             self._transaction.reject(
-                f"added an entity of {state.class_.__name__} whose write an earlier run has rolled "
-                "back; allowed: entities that each run creates or loads itself"
+                f"added an entity of {state.class_.__name__} whose earlier write was rolled back; "
+                "create or load the entity again for each retry"
             )
         _rolled_back.discard(state)
 
