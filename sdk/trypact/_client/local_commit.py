@@ -46,7 +46,7 @@ class LocalCommit(Protocol):
     def pivot(self, begin: initiator_pb2.Begin, branches: Sequence[Branch]) -> Branch:
         """Choose the database, and return the pivot after all Tries.
 
-        Raises InvalidRequest, and OutcomeUnknown if that database is unavailable.
+        Raises InvalidRequest, and OutcomeUnknown if that database is down or read-only.
         """
         ...
 

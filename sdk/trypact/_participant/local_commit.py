@@ -149,7 +149,7 @@ class StoreFunction:
         self._begin = begin
         self._database = self._choose_database()
         _require_no_atomic(self._runner.databases.fence(self._database))
-        self._require_reachable()
+        self._require_writable()
         tried = [branch for branch in branches if not branch.is_delivery]
         # Only the last steps are named, because the number of their shared results is limited.
         earlier = {each for branch in tried for each in branch.after}
@@ -170,16 +170,16 @@ class StoreFunction:
                 f"{call.action}, whose call has the xid and the metadata, but no request: {error}"
             ) from error
 
-    def _require_reachable(self) -> None:
-        """Start no Try during an outage, because only this database could release its goods."""
+    def _require_writable(self) -> None:
+        """Start no Try during an outage, because only a write to the fence releases its goods."""
         databases = self._runner.databases
         with self._context():
-            # The first connection may have broken while it was idle.
+            # The first connection may have broken while it was idle, or lead to a former primary.
             with suppress(FenceUnavailable):
-                databases.require_reachable(self._database)
+                databases.require_writable(self._database)
                 return
             try:
-                databases.require_reachable(self._database)
+                databases.require_writable(self._database)
             except FenceUnavailable as error:
                 # An earlier request with this key may have been confirmed.
                 why = f"this request was not sent, because your database is unavailable: {error}"

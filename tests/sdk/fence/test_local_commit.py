@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial, wraps
@@ -17,8 +17,9 @@ import trypact
 from django.db import IntegrityError as DjangoIntegrityError
 from django.db import OperationalError as DjangoOperationalError
 from django.db import connections, transaction
+from django.db.backends.signals import connection_created
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import String, make_url, text
+from sqlalchemy import String, event, make_url, text
 from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -540,6 +541,64 @@ async def test_order_reserves_nothing_while_its_database_is_down(
     with pytest.raises(errors.OutcomeUnknown, match="was not sent, because your database"):
         await orders.place("x", PAY)
     assert not world.bank.calls
+
+
+@contextmanager
+def read_only(orders: Orders) -> Iterator[None]:
+    """Make the service's connections reject writes, without affecting other tests of the server."""
+    statement = {
+        "sqlite": "PRAGMA query_only = ON",
+        "postgresql": "SET default_transaction_read_only = on",
+    }.get(orders.engine.name, "SET SESSION TRANSACTION READ ONLY")
+    changed = []
+
+    def on_checkout(connection: Any, record: Any, proxy: object) -> None:
+        with closing(connection.cursor()) as cursor:
+            cursor.execute(statement)
+        connection.commit()
+        changed.append(record)
+
+    def on_django_connect(connection: Any, **signal: object) -> None:
+        execute(connection, statement)
+
+    with ExitStack() as stack:
+        if engine := getattr(orders.fence.database, "engine", None):
+            event.listen(engine, "checkout", on_checkout)
+            stack.callback(event.remove, engine, "checkout", on_checkout)
+        else:
+            connection_created.connect(on_django_connect)
+            stack.callback(connection_created.disconnect, on_django_connect)
+        yield
+    for record in changed:
+        record.invalidate(soft=True)
+
+
+@on(ALL)
+async def test_order_reserves_nothing_while_its_database_is_read_only(
+    orders: Orders, world: World
+) -> None:
+    with (
+        read_only(orders),
+        pytest.raises(errors.OutcomeUnknown, match=r"(?i)was not sent.*read.?only"),
+    ):
+        await orders.place("x", PAY)
+    assert not world.bank.calls
+
+    await orders.place("x", PAY)
+    assert (orders.xids, world.bank.account) == (["x"], PAID)
+
+
+@on(["sqlite", "aiosqlite"])
+async def test_order_starts_while_another_writer_holds_the_sqlite_lock(
+    orders: Orders, world: World
+) -> None:
+    with orders.engine.begin() as other:
+        execute(other, "DELETE FROM orders")
+        placing = asyncio.create_task(orders.place("x", PAY))
+        await until(lambda: bool(world.bank.calls))
+    await placing
+
+    assert (orders.xids, world.bank.account) == (["x"], PAID)
 
 
 @on(["sqlite"])

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from trypact._call import Call, IncomingCall, Ok, Refused
 from trypact._enums import Operation
@@ -15,6 +15,9 @@ from trypact._participant.handlers.signatures import is_async_def
 from trypact._protocol.text import DATABASE_NAMES, is_database_name
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence._fence import Fence
+
+if TYPE_CHECKING:
+    from trypact.fence._sql.fence import SqlFence
 
 # A fence's id is read again after this time, because its database may have been exchanged.
 ID_AGE_MAX_S = 1.0
@@ -70,6 +73,8 @@ class Databases:
             self._choose = in_greenlet(choose)
         # The last id that was read from each fence, and when, so that most calls need no query.
         self._ids: dict[str, tuple[Fence, str, float]] = {}
+        # When each fence last passed `require_writable`.
+        self._writable_at: dict[str, float] = {}
 
     def _problem(self, name: object, fence: object) -> str:
         if not isinstance(fence, Fence):
@@ -115,21 +120,22 @@ class Databases:
         """
         fence = self.fence(name)
         if not self.is_identified(name, expected, age_max_s):
-            found = self._read_id(name, fence)
+            found = fence.identity()
+            self._ids[name] = fence, found, time.monotonic()
             if found != expected:
                 raise OtherFence(found)
         return fence
 
-    def require_reachable(self, name: str) -> None:
-        """Read the id of a fence, unless that was done recently. Raises FenceUnavailable."""
-        *_, read_at = self._ids.get(name, (None, "", -math.inf))
-        if time.monotonic() - read_at >= ID_AGE_MAX_S:
-            self._read_id(name, self.fence(name))
+    def require_writable(self, name: str) -> None:
+        """Check that a SQL fence accepts writes, unless that was done recently.
 
-    def _read_id(self, name: str, fence: Fence) -> str:
-        found = fence.identity()
-        self._ids[name] = fence, found, time.monotonic()
-        return found
+        The check also reads the fence's id, which saves the query of `identified`. Raises the
+        errors of `SqlFence.identity_if_writable`.
+        """
+        if time.monotonic() - self._writable_at.get(name, -math.inf) >= ID_AGE_MAX_S:
+            fence = cast("SqlFence[Any]", self.fence(name))
+            self._ids[name] = fence, fence.identity_if_writable(), time.monotonic()
+            self._writable_at[name] = time.monotonic()
 
     def is_identified(self, name: str, expected: str, age_max_s: float = math.inf) -> bool:
         """Whether the fence of a database has had an id within some seconds; "" needs no check."""

@@ -52,6 +52,14 @@ class SqlFence(Fence[HandleT]):
 
         return self._retry(attempt)
 
+    def identity_if_writable(self) -> str:
+        """Return the fence's id, after checking that its table accepts writes.
+
+        Raises FenceUnavailable if the database is down or read-only, and the library's error if the
+        user lacks the privilege.
+        """
+        return self._retry(self._rows.identity_if_writable) or self.identity()
+
     @property
     def fits_one_round_trip(self) -> bool:
         """Whether the database and its driver allow `run_in_one_round_trip`."""

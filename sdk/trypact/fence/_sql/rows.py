@@ -9,7 +9,7 @@ from sqlalchemy import MetaData, Table
 from trypact._call import IncomingCall
 from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
 from trypact._database.compiled import table_name
-from trypact._database.errors import ErrorClass
+from trypact._database.errors import ErrorClass, error_code
 from trypact._database.time_limits import (
     LONG_LOCK_WAIT_MS,
     SHORT_LOCK_WAIT_MS,
@@ -141,6 +141,22 @@ class FenceTable(Generic[HandleT]):
                 rows = transaction.execute(self.sql.select_id, key).rows
                 transaction.commit()
         return str(rows[0][0])
+
+    def identity_if_writable(self) -> str:
+        """Return the stored id, or "" if there is none. Raises the error of a rejected write.
+
+        The write changes no row, so it causes no disk flush. The transaction keeps the
+        application's isolation level, and therefore needs no more round trips than `identity`.
+        """
+        with self.transaction(time_limits(), read_only=True) as transaction:
+            rows = transaction.execute(self.sql.select_id, key_values(MARKER_XID, "")).rows
+            try:
+                transaction.execute(self.sql.require_primary, {})
+            except Exception as error:
+                # SQLite needs its write lock even for this statement, and another writer has it.
+                if not str(error_code(error)).startswith("SQLITE_BUSY"):
+                    raise
+        return str(rows[0][0]) if rows else ""
 
     def _changed(self, transaction: SqlTransaction, query: InspectQuery) -> tuple[list[Any], str]:
         """Return the changed rows in the next range of the primary key, and the next cursor.
