@@ -24,7 +24,10 @@ INTERNAL = {
     "Report": "needs_production_database omissions",
     "Script": "next",
     "SimulationResult": "plus",
-    "SqlFence": "check_isolation database fits_one_round_trip read run_in_one_round_trip",
+    "SqlFence": (
+        "check_isolation database fits_one_round_trip identity_if_writable read "
+        "run_in_one_round_trip"
+    ),
     "TransactionFailed": "args",
     "UnreadableMessage": "spare_id",
     "WireEnum": "number wire",

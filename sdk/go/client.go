@@ -213,6 +213,10 @@ func (c *Client) Get(ctx context.Context, xid string) (*Transaction, error) {
 
 // Attempt returns the xid for an operation that may be tried again after a Cancel: the first of key,
 // key~2, key~3 and so on that is not cancelled. So at most one attempt is confirmed.
+//
+// Before it returns the xid of a new attempt, it waits for the Cancels of the previous one, which
+// could otherwise undo the new attempt's work. If a Cancel is stuck, or the context ends first, it
+// returns an [Error] with the code PARTICIPANT_UNAVAILABLE and the previous xid. Retry later.
 func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
 	// Such a key would start a second series of attempts, and each series could confirm one.
 	if start := strings.TrimRight(key, "0123456789"); start != key && strings.HasSuffix(start, "~") {
@@ -220,15 +224,39 @@ func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
 			"trypact: %s is the xid of an attempt; allowed: a key that does not end in ~NUMBER", key)
 	}
 	xid := key
+	var previous *Transaction
 	for next := 2; ; next++ {
 		found, err := c.Get(ctx, xid)
 		if problem, _ := err.(*Error); problem != nil && problem.Code == "UNKNOWN_TRANSACTION" {
-			return xid, nil
+			break
 		}
 		if err != nil || found.Decision != DecisionCancel {
 			return xid, err
 		}
+		previous = found
 		xid = fmt.Sprintf("%s~%d", key, next)
+	}
+	if previous != nil && previous.State != StateCancelled {
+		if err := c.awaitCancels(ctx, previous.Xid); err != nil {
+			return "", err
+		}
+	}
+	return xid, nil
+}
+
+// awaitCancels waits until a cancelled transaction has settled. Its rollback has no other effect.
+func (c *Client) awaitCancels(ctx context.Context, xid string) error {
+	_, err := c.transaction(ctx, http.MethodPost, xid, "/rollback?until=settled", struct{}{})
+	var unknown *UnknownOutcomeError
+	if !errors.As(err, &unknown) {
+		return err
+	}
+	return &Error{
+		Xid:    xid,
+		Status: http.StatusServiceUnavailable,
+		Code:   "PARTICIPANT_UNAVAILABLE",
+		Detail: fmt.Sprintf("the previous attempt %s is still being cancelled, so no new attempt was "+
+			"started; retry later, or see `trypact tx explain %[1]s` (%s)", xid, unknown.Cause),
 	}
 }
 
@@ -349,11 +377,14 @@ func (c *Client) newRequest(method, path string, value any) (*http.Request, erro
 	if err != nil {
 		return nil, err
 	}
-	address := strings.TrimRight(c.URL, "/") + path + "?revision=" + protocolRevision
+	address := strings.TrimRight(c.URL, "/") + path
 	request, err := http.NewRequest(method, address, bytes.NewReader(body))
 	if err != nil || !strings.HasPrefix(address, "http") {
 		return nil, errCoordinatorURL
 	}
+	query := request.URL.Query()
+	query.Set("revision", protocolRevision)
+	request.URL.RawQuery = query.Encode()
 	request.Header.Set("Content-Type", "application/json")
 	token := []byte(c.Token)
 	if c.Token == "" && c.TokenFile != "" {

@@ -372,7 +372,11 @@ class UnknownTopic(RequestRefused):
 
 
 class ParticipantUnavailable(RequestRefused):
-    """No instance of the participant is connected; retry later."""
+    """No instance of the participant is connected; retry later.
+
+    `execute(key=...)` and `attempt` also raise it if a participant has not finished its Cancel of
+    the key's previous attempt in time.
+    """
 
     code = "PARTICIPANT_UNAVAILABLE"
 

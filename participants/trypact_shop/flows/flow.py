@@ -90,7 +90,8 @@ class Flow(ABC):
     async def begin(self, client: trypact.Client) -> str:
         """Start the flow without waiting for its outcome; return the xid for `wait_for_flow`.
 
-        A repeated call starts another transaction only if the last one was cancelled.
+        A repeated call starts another transaction only after the last one was cancelled and has
+        settled.
 
         Raises TrypactErrors if it is unknown whether the flow was started.
         """
@@ -103,7 +104,7 @@ class Flow(ABC):
     @classmethod
     async def find(cls, client: trypact.Client, key: str) -> str:
         """Return the xid of the last transaction of the flow with a key; "" if none was started."""
-        return (await client.attempt(cls.first_xid(key))).last_xid
+        return await client.last_xid(cls.first_xid(key))
 
     @classmethod
     def first_xid(cls, key: str) -> str:

@@ -156,9 +156,10 @@ class Client(RedirectableClient):
         Args:
             name: the kind of transaction, for operators: "order.submit".
             branches: the values returned by `tcc`, `saga`, `message` and `notice`.
-            key: identifies an operation that must succeed at most once: "order-17". A repeated call
-                returns the first outcome, but starts a new attempt if that was cancelled. The
-                attempts have the xids `key`, `key~2`, `key~3` and so on.
+            key: the idempotency key of an operation that must succeed at most once: "order-17". A
+                duplicate call returns the first outcome. If that was a Cancel, the call waits until
+                it has settled, and starts a new attempt; see `attempt`. The attempts have the xids
+                `key`, `key~2`, `key~3` and so on.
             xid: instead of `key`, the transaction's id; generated without either. Calls with the
                 same xid and content run one transaction and return its outcome, even a Cancel.
             store: a function of (tx, session) that writes your own rows, which are committed if and
@@ -183,9 +184,10 @@ class Client(RedirectableClient):
 
         If a Confirm is decided, but is stuck or not settled within the request timeout, the outcome
         is returned with `confirmed` true and `settled` false. Raises TransactionCancelled with the
-        refusing branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a
-        RequestRefused for an invalid request. An exception of `store` or of its COMMIT, including a
-        deadlock, is raised once it has cancelled the transaction.
+        refusing branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable,
+        ParticipantUnavailable, or another RequestRefused for an invalid request. An exception of
+        `store` or of its COMMIT, including a deadlock, is raised once it has cancelled the
+        transaction.
         """
         if not independent:
             reject_nesting()
@@ -323,10 +325,23 @@ class Client(RedirectableClient):
         attempt that is not cancelled, so at most one attempt is confirmed, even with concurrent
         callers. It is for blocks, because `execute(key=...)` chooses its attempt itself.
 
+        Before it returns the xid of a new attempt, it waits for the Cancels of the previous one.
+
         Args:
-            key: identifies the operation, for example the payment of an order: "pay-17".
+            key: the operation's idempotency key, for example "pay-17" for the payment of an order.
+
+        Raises:
+            ParticipantUnavailable: a Cancel of the previous attempt is stuck, or has not finished
+                within the request timeout. Retry later.
         """
         return await self._run(_requests.attempt(self._rpc_client, key))
+
+    async def last_xid(self, key: str) -> str:
+        """Return the xid of the last started attempt of an idempotency key; "" if there is none.
+
+        Unlike `attempt`, it never waits for a Cancel, so it is suitable for a status page.
+        """
+        return await self._run(_requests.last_xid(self._rpc_client, key))
 
     async def report(
         self,

@@ -144,31 +144,68 @@ def check_key(key: str) -> None:
 def attempt(
     rpc_client: RpcClient, key: str, cancelled: int = 0, request_timeout: float | None = None
 ) -> RpcSteps[Attempt]:
-    """Return the first attempt of an operation that is not cancelled.
+    """Return the first attempt of a key that is not cancelled, once it may start.
+
+    Attempts usually have the same payloads, so a late Cancel of the previous attempt could undo the
+    work of a new one. `cancelled` is the number of an attempt that is known to be cancelled.
+
+    Raises ParticipantUnavailable if the previous attempt does not settle in time.
+    """
+    deadline = rpc_client.clock() + (request_timeout or rpc_client.request_timeout)
+    found, may_start = yield from _find_attempt(rpc_client, key, cancelled, deadline)
+    if may_start:
+        return found
+    timeout_s = rpc_client.time_until(deadline)
+    try:
+        previous = yield from wait_for(rpc_client, found.last_xid, WaitUntil.SETTLED, timeout_s)
+    except errors.OutcomeUnknown as error:
+        raise _still_cancelling(found.last_xid) from error
+    if not previous.settled:
+        raise _still_cancelling(found.last_xid)
+    return found
+
+
+def last_xid(rpc_client: RpcClient, key: str) -> RpcSteps[str]:
+    """Return the xid of a key's last attempt that was started; "" if there is none."""
+    deadline = rpc_client.clock() + rpc_client.request_timeout
+    found, _ = yield from _find_attempt(rpc_client, key, 0, deadline)
+    return found.last_xid
+
+
+def _find_attempt(
+    rpc_client: RpcClient, key: str, cancelled: int, deadline: float
+) -> RpcSteps[tuple[Attempt, bool]]:
+    """Return the first attempt that is not cancelled, and whether it needs no wait.
 
     An attempt begins only after the previous one was cancelled, so the cancelled attempts have no
     gaps. A long outage can leave many of them, and an exponential search needs few requests.
-    `cancelled` is the number of an attempt that is known to be cancelled.
     """
     check_key(key)
-    deadline = rpc_client.clock() + (request_timeout or rpc_client.request_timeout)
 
     def xid_of(number: int) -> str:
         return key if number == 1 else f"{key}~{number}"
 
     # The lowest number that is not cancelled; 0 before one is found.
     current, is_begun = 0, False
+    is_previous_settled = not cancelled
     while current != cancelled + 1:
         number = (cancelled + current) // 2 if current else max(1, 2 * cancelled)
         request = initiator_pb2.GetDecisionRequest(xid=xid_of(number))
         timeout_s = rpc_client.time_until(deadline)
         status = _decision_status((yield from rpc_client.call(rpc.GET_ATTEMPT, request, timeout_s)))
         if status.decision is Decision.CANCEL:
-            cancelled = number
+            cancelled, is_previous_settled = number, status.settled
         else:
             current, is_begun = number, status.decision is not Decision.UNKNOWN
     last = current if is_begun else cancelled
-    return Attempt(xid_of(current), xid_of(last) if last else "")
+    return Attempt(xid_of(current), xid_of(last) if last else ""), is_begun or is_previous_settled
+
+
+def _still_cancelling(xid: str) -> errors.ParticipantUnavailable:
+    return errors.ParticipantUnavailable(
+        f"the previous attempt {xid} is still being cancelled, so no new attempt was started; "
+        f"retry later, or see `trypact tx explain {xid}`"
+    )
 
 
 def report(

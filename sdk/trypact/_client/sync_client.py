@@ -183,8 +183,15 @@ class SyncClient(RedirectableClient):
         return self._run(requests.cancel_delivery(self._rpc_client, xid, branch_id))
 
     def attempt(self, key: str) -> Attempt:
-        """Return the xid for an operation that may be tried again after it was cancelled."""
+        """Return the xid for an operation that may be tried again after it was cancelled.
+
+        It waits for the Cancels of the previous attempt; see `Client.attempt`.
+        """
         return self._run(requests.attempt(self._rpc_client, key))
+
+    def last_xid(self, key: str) -> str:
+        """Return the xid of a key's last started attempt without waiting; "" if there is none."""
+        return self._run(requests.last_xid(self._rpc_client, key))
 
     def report(
         self,

@@ -1,7 +1,7 @@
 import { randomUUID } from "node:crypto";
 
 import { type ClientOptions, Coordinator, type RequestOptions } from "./coordinator.js";
-import type { TrypactError } from "./errors.js";
+import { OutcomeUnknown, TrypactError } from "./errors.js";
 import { type ActiveTransaction, Interactive, JoinedCall, type Send } from "./interactive.js";
 import { signalOf } from "./interactive.js";
 import { checkDuration, checkOptions, checkParticipants } from "./options.js";
@@ -140,6 +140,10 @@ export class Client {
   /**
    * Returns the xid for an operation that may be tried again after a Cancel: the first of `key`,
    * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
+   *
+   * Before it returns the xid of a new attempt, it waits for the Cancels of the previous one, which
+   * could otherwise undo the new attempt's work. If a Cancel is stuck, or the signal aborts first,
+   * it throws PARTICIPANT_UNAVAILABLE with the previous xid. Retry later.
    */
   async attempt(key: string, options: RequestOptions = {}): Promise<string> {
     checkOptions("attempt", options, ["signal"]);
@@ -149,15 +153,34 @@ export class Client {
         `trypact: ${key} is the xid of an attempt; allowed: a key that does not end in ~NUMBER`,
       );
     }
-    let xid = key;
-    try {
-      for (let number = 2; (await this.get(xid, options)).decision === "cancel"; number++) {
-        xid = `${key}~${number}`;
+    let previous: Transaction | undefined;
+    for (let number = 1; ; number++) {
+      const xid = number === 1 ? key : `${key}~${number}`;
+      const found = await this.get(xid, options).catch((error) => {
+        if (error?.code === "UNKNOWN_TRANSACTION") return undefined;
+        throw error;
+      });
+      if (!found && previous?.state === "cancelling") {
+        await this.#awaitCancels(previous.xid, options.signal);
       }
-    } catch (error) {
-      if ((error as TrypactError).code !== "UNKNOWN_TRANSACTION") throw error;
+      if (found?.decision !== "cancel") return xid;
+      previous = found;
     }
-    return xid;
+  }
+
+  /** Waits until a cancelled transaction has settled. Its rollback has no other effect. */
+  async #awaitCancels(xid: string, signal: AbortSignal | undefined) {
+    try {
+      await this.#coordinator.send("POST", [xid, "rollback"], {}, { signal, until: "settled" });
+    } catch (error) {
+      if (!(error instanceof OutcomeUnknown)) throw error;
+      const detail =
+        `the previous attempt ${xid} is still being cancelled, so no new attempt was started; ` +
+        `retry later, or see \`trypact tx explain ${xid}\``;
+      const unavailable = new TrypactError(xid, 503, "PARTICIPANT_UNAVAILABLE", detail);
+      unavailable.cause = error.cause;
+      throw unavailable;
+    }
   }
 
   #sender(xid: string): Send {

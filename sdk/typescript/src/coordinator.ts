@@ -48,6 +48,8 @@ export interface SendOptions extends RequestOptions {
   /** A field that the body of a success has; by default "decision". */
   field?: string;
   traceparent?: string;
+  /** The state for which the coordinator waits, instead of its default. */
+  until?: "settled";
 }
 
 export type Path = [xid: string, ...rest: string[]];
@@ -56,6 +58,7 @@ interface Request {
   method: string;
   /** The segments after /v1. */
   path: string[];
+  until?: SendOptions["until"];
   headers: Record<string, string>;
   body: string | undefined;
 }
@@ -118,6 +121,7 @@ export class Coordinator {
     const request = {
       method,
       path: ["transactions", ...path],
+      until: options.until,
       headers: this.headers(options.traceparent),
       body: value === undefined ? undefined : stringify(value),
     };
@@ -169,8 +173,9 @@ export class Coordinator {
     }
   }
 
-  #open({ method, path, headers, body }: Request, signal: AbortSignal) {
-    const url = `${this.url}/v1/${path.map(encodeURIComponent).join("/")}?revision=${REVISION}`;
+  #open({ method, path, until, headers, body }: Request, signal: AbortSignal) {
+    const query = new URLSearchParams({ revision: `${REVISION}`, ...(until && { until }) });
+    const url = `${this.url}/v1/${path.map(encodeURIComponent).join("/")}?${query}`;
     return new Promise<http.IncomingMessage>((resolve, reject) => {
       const options = { method, headers, signal, agent: this.#agent };
       this.#protocol.request(url, options, resolve).on("error", reject).end(body);

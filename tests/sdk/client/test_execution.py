@@ -5,6 +5,7 @@ import dataclasses
 import json
 import pickle
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -15,6 +16,7 @@ from trypact._client import rpc
 from trypact._protocol.limits import OPERATION_KEY_BYTES_MAX
 from trypact.contrib.http import status_of
 
+from tests.support.waiting import until
 from tests.support.world import Frozen, World, freeze
 
 FREEZE = trypact.Action("bank.freeze", request=dict, result=Frozen)
@@ -55,6 +57,80 @@ async def test_key_skips_an_xid_that_was_cancelled_before_its_start(
     await client.decision("x", cancel_if_unknown=True)
 
     assert (await execute(pay(10), key="x")).xid == "x~2"
+
+
+@asynccontextmanager
+async def cancelling(world: World, client: trypact.Client, xid: str) -> AsyncIterator[None]:
+    """Cancel a transaction that has frozen 60 of 100, and make its Cancel fail during the block."""
+    with world.bank.engine.begin() as connection:
+        connection.exec_driver_sql(
+            "CREATE TRIGGER bug BEFORE UPDATE ON account WHEN new.free > old.free "
+            "BEGIN SELECT RAISE(ABORT, 'a bug'); END"
+        )
+    declined = trypact.tcc(FREEZE, freeze(999), id="card", after=["freeze"])
+    with pytest.raises(errors.TransactionCancelled):
+        await client.execute("order", [*pay(60), declined], xid=xid)
+    yield
+    with world.bank.engine.begin() as connection:
+        connection.exec_driver_sql("DROP TRIGGER bug")
+
+
+@pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> list[rpc.Rpc[Any]]:
+    """The methods that all clients have called."""
+    methods = []
+    send = rpc.RpcClient._send
+
+    def record(self: rpc.RpcClient, method: rpc.Rpc[Any], *arguments: Any) -> Any:
+        methods.append(method)
+        return send(self, method, *arguments)
+
+    monkeypatch.setattr(rpc.RpcClient, "_send", record)
+    return methods
+
+
+async def test_new_attempt_waits_for_the_cancels_of_the_previous_attempt(
+    execute: Execute, world: World, client: trypact.Client, sent: list[rpc.Rpc[Any]]
+) -> None:
+    async with cancelling(world, client, "x"):
+        retry = asyncio.ensure_future(execute(pay(60), key="x"))
+        await until(lambda: rpc.WAIT in sent or retry.done())
+        assert await client.last_xid("x") == "x"
+
+    assert (await retry).xid == await client.last_xid("x") == "x~2"
+    assert world.bank.account == (40, 0)
+
+
+async def test_new_attempt_starts_nothing_when_its_wait_times_out(
+    world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = client._send
+
+    async def shorten_wait(request: rpc.SendRequest) -> Any:
+        return await send(request._replace(timeout=0.01) if request.rpc is rpc.WAIT else request)
+
+    monkeypatch.setattr(client, "_send", shorten_wait)
+    await client.decision("x", cancel_if_unknown=True)
+
+    async with cancelling(world, client, "x~2"):
+        with pytest.raises(errors.ParticipantUnavailable, match="attempt x~2 is still") as blocked:
+            await client.execute("order", pay(10), key="x")
+
+    assert "Retry-After" in status_of(blocked.value).headers
+    assert await client.last_xid("x") == "x~2"
+
+
+async def test_first_attempt_and_duplicates_need_no_wait(
+    world: World, client: trypact.Client, sent: list[rpc.Rpc[Any]]
+) -> None:
+    assert await client.last_xid("new") == ""
+    async with cancelling(world, client, "x"):
+        await client.execute("order", pay(10), xid="x~2")
+        sent.clear()
+        for key in ("new", "new", "x"):
+            await client.execute("order", pay(10), key=key)
+
+    assert sent == [rpc.EXECUTE] * 3 + [rpc.GET_ATTEMPT, rpc.EXECUTE]
 
 
 async def test_timeout_does_not_report_the_cancel_of_an_earlier_attempt(

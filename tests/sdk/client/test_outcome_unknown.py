@@ -28,6 +28,7 @@ OTHERS: dict[str, Callable[[Any], Any]] = {
     "decision": lambda client: client.decision(XID),
     "decisions": lambda client: client.decisions([XID]),
     "attempt": lambda client: client.attempt(XID),
+    "last_xid": lambda client: client.last_xid(XID),
     "report": lambda client: client.report(XID, "freeze", "try"),
     "actions": lambda client: client.actions(),
     "ping": lambda client: client.ping(),

@@ -300,7 +300,7 @@ async def test_client_page_metadata_fragment_reaches_all_operations(rows: SqlAlc
 async def test_client_page_fragment_starts_new_attempt_only_after_refusal(
     rows: SqlAlchemyFence,
 ) -> None:
-    (paying,) = fragments("docs/how-to/client.md", "A new attempt after a refusal")
+    (paying,) = fragments("docs/how-to/client.md", "Idempotency keys and retries")
     payments = trypact.Participant("payments", fence=rows)
 
     class Charge(Anything):

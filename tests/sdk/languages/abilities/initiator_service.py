@@ -27,6 +27,7 @@ from trypact.outbox import BranchPublisher, Message, Outbox, Relay, transaction_
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.serving import make_server
 
+HELD_SEATS = text("SELECT count(*) FROM payments WHERE id = 'seat' AND status = 'try'")
 LOCK_BASKET = text("SELECT FROM baskets WHERE id = :id FOR UPDATE")
 NOT_COPIED = ("host", "connection", "content-", "transfer-encoding", "accept-encoding")
 
@@ -241,12 +242,16 @@ class Pay:
     def try_(self, call: trypact.Call[Any], connection: Any) -> Any:
         if call.request < 0:
             raise trypact.Refuse("no_money")
+        if call.branch_id == "seat" and connection.scalar(HELD_SEATS):
+            raise trypact.Refuse("seat_taken")
         self.confirm(call, connection)
         return call.request
 
     def confirm(self, call: trypact.Call[Any], connection: Any) -> None:
-        if call.branch_id == "stuck" and call.operation == "confirm":
+        if call.branch_id == "stuck" and call.operation != "try":
             raise trypact.Refuse("account_closed")
+        if call.branch_id == "seat" and call.operation == "cancel" and call.attempt == 1:
+            raise trypact.RetryLater(after=0.3)
         record(call, connection, str(call.operation))
 
     cancel = confirm

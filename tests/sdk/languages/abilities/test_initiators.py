@@ -93,6 +93,22 @@ def repeated(system: System, service: Initiator) -> None:
     assert "xid of an attempt" in service.run(script(pay()) | {"key": first["key"] + "~2"})
 
 
+@ability("a new attempt waits for the Cancels of the previous attempt")
+def attempts_in_turn(system: System, service: Initiator) -> None:
+    # The wallet has one seat, and postpones its first Cancel.
+    declined = script(pay(id="seat"), pay(-1))
+    assert "no_money" in service.run(declined)
+    assert service.run({**declined, "steps": [pay(id="seat")]}) == [5]
+    assert system.rows(declined["key"] + "~2") == {"seat": "confirm"}
+
+    stuck = script(pay(id="stuck"), pay(-1))
+    assert "no_money" in service.run(stuck)
+    error = service.run({**stuck, "steps": [pay()]})
+    assert "PARTICIPANT_UNAVAILABLE" in error
+    assert f"the previous attempt {stuck['key']} is still being cancelled" in error
+    assert "UNKNOWN_TRANSACTION" in service.run({"get": stuck["key"] + "~2"})
+
+
 @ability("messages and notices, also after a Cancel")
 def deliveries(system: System, service: Initiator) -> None:
     steps = [

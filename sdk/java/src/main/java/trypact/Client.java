@@ -163,6 +163,12 @@ public final class Client {
   /**
    * Returns the xid for an operation that may be tried again after a Cancel: the first of `key`,
    * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
+   *
+   * <p>Before it returns the xid of a new attempt, it waits for the Cancels of the previous one,
+   * which could otherwise undo the new attempt's work.
+   *
+   * @throws TrypactException PARTICIPANT_UNAVAILABLE, with the previous xid, if a Cancel is stuck
+   *     or has not finished within the client's deadline. Retry later.
    */
   public String attempt(String key) {
     // Such a key would start a second series of attempts, and each series could confirm one.
@@ -170,17 +176,45 @@ public final class Client {
       throw new IllegalArgumentException(
           key + " is the xid of an attempt; allowed: a key that does not end in ~NUMBER");
     }
-    String xid = key;
-    try {
-      for (int number = 2; get(xid).decision() == Decision.CANCEL; number++) {
-        xid = key + "~" + number;
+    Outcome previous = null;
+    for (int number = 1; ; number++) {
+      String xid = number == 1 ? key : key + "~" + number;
+      Outcome found = find(xid);
+      if (found == null && previous != null && previous.state() != State.CANCELLED) {
+        awaitCancels(previous.xid());
       }
-    } catch (TrypactException error) {
-      if (!error.code().equals("UNKNOWN_TRANSACTION")) {
-        throw error;
+      if (found == null || found.decision() != Decision.CANCEL) {
+        return xid;
       }
+      previous = found;
     }
-    return xid;
+  }
+
+  /** Returns the current state of a transaction, or null if it was not started. */
+  private Outcome find(String xid) {
+    try {
+      return get(xid);
+    } catch (TrypactException error) {
+      if (error.code().equals("UNKNOWN_TRANSACTION")) {
+        return null;
+      }
+      throw error;
+    }
+  }
+
+  /** Waits until a cancelled transaction has settled. Its rollback has no other effect. */
+  private void awaitCancels(String xid) {
+    try {
+      var body = Json.MAPPER.createObjectNode();
+      coordinator.repeat("POST", xid, "/rollback?until=settled", body, "xid");
+    } catch (OutcomeUnknown unknown) {
+      String detail =
+          "the previous attempt %1$s is still being cancelled, so no new attempt was started;"
+              + " retry later, or see `trypact tx explain %1$s`";
+      var error = new TrypactException(xid, "PARTICIPANT_UNAVAILABLE", detail.formatted(xid));
+      error.initCause(unknown.getCause());
+      throw error;
+    }
   }
 
   /**

@@ -123,7 +123,8 @@ record CoordinatorHttp(
 
   /** Returns a request for a path below `/v1/`, with the current token. The body may be null. */
   HttpRequest request(String method, String path, JsonNode body) {
-    var request = HttpRequest.newBuilder(URI.create(url + "/v1/" + path + "?revision=" + REVISION));
+    String revision = (path.contains("?") ? "&" : "?") + "revision=" + REVISION;
+    var request = HttpRequest.newBuilder(URI.create(url + "/v1/" + path + revision));
     String bearer = token.get().strip();
     if (!bearer.isEmpty()) {
       request.header("authorization", "Bearer " + bearer);
