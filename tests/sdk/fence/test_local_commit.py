@@ -588,6 +588,20 @@ async def test_order_reserves_nothing_while_its_database_is_read_only(
     assert (orders.xids, world.bank.account) == (["x"], PAID)
 
 
+@on(["postgresql", "mysql", "mariadb"])
+def test_write_check_needs_no_more_round_trips_than_reading_the_fence_id(
+    store: Any, proxies: list[ProxyThread]
+) -> None:
+    def round_trips(read: Callable[[], str]) -> int:
+        before = proxies[0].proxy.round_trips
+        assert read() == fence_id
+        return proxies[0].proxy.round_trips - before
+
+    fence_id = store.fence.identity_if_writable()
+
+    assert 0 < round_trips(store.fence.identity_if_writable) <= round_trips(store.fence.identity)
+
+
 @on(["sqlite", "aiosqlite"])
 async def test_order_starts_while_another_writer_holds_the_sqlite_lock(
     orders: Orders, world: World
