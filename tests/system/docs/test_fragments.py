@@ -320,7 +320,7 @@ async def test_client_page_fragment_starts_new_attempt_only_after_refusal(
     assert first.xid == repeated.xid == "order-17~2"
 
 
-async def test_production_page_celery_task_uses_its_id_as_xid(
+async def test_production_page_celery_task_starts_a_new_attempt_after_a_cancel(
     rows: SqlAlchemyFence, coordinator: str
 ) -> None:
     (task,) = fragments("docs/how-to/production.md", "Web servers and task queues")
@@ -333,11 +333,13 @@ async def test_production_page_celery_task_uses_its_id_as_xid(
     async with payments.serve(coordinator=coordinator) as server:
         await server.wait_registered()
         bound = SimpleNamespace(request=SimpleNamespace(id="task-1"))
+        await asyncio.to_thread(names["client"].decision, "task-1", cancel_if_unknown=True)
         for _ in range(2):
             await asyncio.to_thread(names["pay"], bound, 17)
-        outcome = await asyncio.to_thread(names["client"].get, "task-1")
+        xid = await asyncio.to_thread(names["client"].last_xid, "task-1")
+        outcome = await asyncio.to_thread(names["client"].get, xid)
     names["client"].close()
-    assert outcome.confirmed
+    assert (xid, outcome.confirmed) == ("task-1~2", True)
 
 
 # ---------------------------------------------------------------- participants
