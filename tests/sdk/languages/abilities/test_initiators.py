@@ -106,7 +106,7 @@ def attempts_in_turn(system: System, service: Initiator) -> None:
     error = service.run({**stuck, "steps": [pay()]})
     assert "PARTICIPANT_UNAVAILABLE" in error
     assert f"the previous attempt {stuck['key']} is still being cancelled" in error
-    assert "UNKNOWN_TRANSACTION" in service.run({"get": stuck["key"] + "~2"})
+    assert system.rows(stuck["key"] + "~2") == {}
 
 
 @ability("messages and notices, also after a Cancel")
