@@ -45,7 +45,8 @@ class Client(RedirectableClient):
         request_timeout: the seconds that each method may take, including its retries. The default
             of 20 s ends before a web server's usual limit of 30 s. It does not cancel the
             transaction, which has its own `timeout`. A request that starts a transaction fails
-            within 10 s if there is no connection.
+            within 10 s if there is no connection. It covers neither the function of `store`, nor
+            that function's wait for a thread or a database connection.
         observer: wraps each transaction, for example `trypact.contrib.otel.ClientSpans()`.
         installation: the id of the only installation whose coordinators may process the requests.
             The default is that of the first coordinator that responds. Other coordinators reject
