@@ -1,7 +1,8 @@
 """Answer many concurrent calls with a few statements and one commit: batch handlers.
 
 A batch handler may simply raise a refusal, after which each call runs alone. Here many calls are
-refused, so the Try returns an answer for each call instead, and the batch stays together.
+refused, so the Try returns an answer for each call instead. trypact then rolls that run back, and
+reruns the accepted calls as one batch.
 
 The Try locks the rows of all calls in a fixed order, so that two instances cannot deadlock. It then
 decides each call in memory, counting the seats that earlier calls have taken, and writes the sums.

@@ -49,7 +49,7 @@ def take_or_return_refusal(call: Call[Move], handle: Any) -> Refuse | None:
 
 
 def loop_over(
-    function: Callable[[Call[Move], Any], object], sizes: list[int], takes: str, *, is_async: bool
+    function: Callable[[Call[Any], Any], object], sizes: list[int], takes: str, *, is_async: bool
 ) -> Any:
     """Return an unmarked batch handler that records the sizes of its batches."""
 

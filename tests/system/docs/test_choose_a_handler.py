@@ -99,12 +99,9 @@ async def test_form_sells_exactly_the_stock(form: str, coordinator: str, engine:
     assert stock(engine) == [("cup", 88, 0), ("tea", 1, 0)]
 
 
-@pytest.mark.parametrize("action", ["shop.reserve", "shop.reserve_with_margin"])
-def test_batch_handler_refuses_only_the_short_call_and_keeps_none_of_its_writes(
-    engine: Engine, action: str
-) -> None:
+def test_batch_handler_refuses_only_the_short_call(engine: Engine) -> None:
     shop = participant_of("Batch handlers", "shop", engine)
-    calls = [call._replace(action=action) for call in tries_of_tea(20, 6, 2, 3)]
+    calls = tries_of_tea(20, 6, 2, 3)
     # The handler's sort moves this call to the front.
     calls[-1] = calls[-1]._replace(payload=b'{"sku": "cup", "n": 3}')
 

@@ -3,6 +3,7 @@
 Set by the environment: with TRYPACT_SHOP_FAILPOINT=balance.freeze:confirm the process ends when the
 first Confirm of that action arrives, before its handler runs. With `:committed` at the end
 (balance.freeze:confirm:committed) it ends after the local commit and before the answer is sent.
+If a batch handler returns a refusal, the process ends after the rollback of that run instead.
 """
 
 import os
