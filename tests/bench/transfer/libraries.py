@@ -21,10 +21,10 @@ from tests.bench.transfer.loads import (
     title,
 )
 from tests.bench.transfer.system import System
-from tests.system.upgrade.last_release import Release, extract_release
+from tests.system.upgrade.last_release import RELEASE_0_5, extract_release
 
 # The last release without batch handlers. A later baseline would hide a missed budget.
-BASELINE = Release("0.5.0", "687f5550493cd64cd2d3c221db7f097b5a3dfe38")
+BASELINE = RELEASE_0_5
 # The warm-up of a JVM, as a multiple of that of other processes.
 _JVM_WARM_UP = 6
 # For the compiler and the processes.

@@ -1,4 +1,4 @@
-"""The trees whose processes run beside those of the working tree."""
+"""A tree in which a test plants an incompatibility."""
 
 import shutil
 from pathlib import Path
@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.repository import ROOT
-from tests.system.upgrade.last_release import last_release
 
 
 @pytest.fixture
@@ -17,14 +16,3 @@ def other(tmp_path: Path) -> Path:
     (tmp_path / "other/examples").mkdir()
     shutil.copy(ROOT / "examples/tcc.py", tmp_path / "other/examples")
     return tmp_path / "other"
-
-
-@pytest.fixture
-def predecessor(request: pytest.FixtureRequest) -> Path:
-    """The last release, if the working tree must run beside it.
-
-    Otherwise it is a copy of the working tree. A test then shows only that its steps work.
-    """
-    name = "release" if last_release().runs_beside_successor else "other"
-    tree: Path = request.getfixturevalue(name)
-    return tree

@@ -20,10 +20,9 @@ class Release(NamedTuple):
     version: str
     commit: str
 
-    @property
-    def runs_beside_successor(self) -> bool:
-        """Whether the promises of docs/reference/compatibility.md apply, which begin with 0.6.0."""
-        return tuple(map(int, self.version.split(".")[:2])) >= (0, 6)
+
+# The working tree still reads the data of this release, but does not run beside it.
+RELEASE_0_5 = Release("0.5.0", "687f5550493cd64cd2d3c221db7f097b5a3dfe38")
 
 
 class ReleaseUnavailable(Exception):

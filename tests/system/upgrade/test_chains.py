@@ -64,9 +64,9 @@ async def confirm_each_mix_of_versions_twice(chains: Chains) -> None:
 
 
 async def test_new_coordinator_checks_chains_with_services_of_the_last_release(
-    predecessor: Path, tmp_path: Path
+    release: Path, tmp_path: Path
 ) -> None:
-    async with chains_of(predecessor, tmp_path) as chains:
+    async with chains_of(release, tmp_path) as chains:
         await confirm_each_mix_of_versions_twice(chains)
         for caller, called in (("old", "new"), ("new", "old")):
             response = await chains.order(f"plain-{caller}", f"{caller}/start", f"{called}/plain")

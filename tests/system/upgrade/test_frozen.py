@@ -10,7 +10,6 @@ from tests.support.repository import ROOT
 from tests.system.upgrade import frozen
 from tests.system.upgrade.edits import JOURNAL, edit
 from tests.system.upgrade.frozen import Check
-from tests.system.upgrade.last_release import last_release
 from tests.system.upgrade.openapi_changes import incompatible_changes
 
 pytestmark = pytest.mark.reads_repository
@@ -23,9 +22,7 @@ OPENAPI = (ROOT / "proto/openapi.yaml").read_text()
 LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
-@pytest.mark.parametrize(
-    "check", frozen.CHECKS if last_release().runs_beside_successor else [frozen.migrations]
-)
+@pytest.mark.parametrize("check", frozen.CHECKS)
 def test_working_tree_is_compatible_with_the_release(release: Path, check: Check) -> None:
     complaints = list(check(release, ROOT))
 

@@ -209,11 +209,11 @@ def installation(
 
 
 @pytest.mark.timeout(300)
-async def test_journal_of_the_release_survives_a_killed_migration(
-    release: Path, installation: Installation
+async def test_journal_of_0_5_survives_a_killed_migration(
+    release_0_5: Path, installation: Installation
 ) -> None:
     async with (
-        installation.upgraded(release, timeout_s=600) as services,
+        installation.upgraded(release_0_5, timeout_s=600) as services,
         installation.serving_mail() as reminders,
     ):
         # The order services are not served, so that no call of a pivot precedes the repetition.
@@ -230,9 +230,12 @@ async def test_journal_of_the_release_survives_a_killed_migration(
         assert await asyncio.to_thread(cancel_delivery, "late-reminder", "remind")
 
 
-def test_migration_excludes_a_running_or_frozen_coordinator(release: Path, journal: str) -> None:
+@pytest.mark.soak
+def test_migration_excludes_a_running_or_frozen_coordinator(
+    release_0_5: Path, journal: str
+) -> None:
     migrate = f"journal migrate --journal {journal}"
-    coordinator, _ = start_coordinator(journal, environment=environment_of(release))
+    coordinator, _ = start_coordinator(journal, environment=environment_of(release_0_5))
     with ExitStack() as stack:
         stack.callback(coordinator.kill)
         assert "JOURNAL_LOCKED" in run_command(ROOT, migrate, exit_code=1)
@@ -253,11 +256,11 @@ def test_migration_excludes_a_running_or_frozen_coordinator(release: Path, journ
 @pytest.mark.soak
 @pytest.mark.parametrize("journal", ["sqlite"], indirect=True)
 @pytest.mark.timeout(300)
-async def test_coordinator_finishes_an_open_order_of_the_release_by_its_rows(
-    release: Path, installation: Installation
+async def test_coordinator_finishes_an_open_order_of_0_5_by_its_rows(
+    release_0_5: Path, installation: Installation
 ) -> None:
     """It is slow, because an order in its Tries waits a third of its timeout for the initiator."""
-    async with installation.upgraded(release, timeout_s=90) as services:
+    async with installation.upgraded(release_0_5, timeout_s=90) as services:
         await services.serve("bank", "shop", "mall")
         for order in ORDERS:
             await asyncio.to_thread(services.clients[order.service].wait, order.key)

@@ -67,9 +67,9 @@ def reencode_transaction(release: Path) -> None:
     assert run_python(release, Path(__file__).with_name("reencode.py"), release, stdin=rows) == rows
 
 
-def test_release_keeps_every_field_of_a_transaction(predecessor: Path) -> None:
+def test_release_keeps_every_field_of_a_transaction(release: Path) -> None:
     """Otherwise a takeover by a coordinator of the release would lose data."""
-    reencode_transaction(predecessor)
+    reencode_transaction(release)
 
 
 @pytest.mark.soak
@@ -98,8 +98,8 @@ def run_example(release: Path, folder: Path) -> None:
         coordinator.kill()
 
 
-def test_released_sdk_works_with_the_new_coordinator(predecessor: Path, tmp_path: Path) -> None:
-    run_example(predecessor, tmp_path)
+def test_released_sdk_works_with_the_new_coordinator(release: Path, tmp_path: Path) -> None:
+    run_example(release, tmp_path)
 
 
 @pytest.mark.soak
@@ -221,17 +221,17 @@ def installation(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Ins
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 async def test_upgrade_and_rollback_fail_no_payment(
-    predecessor: Path, installation: Installation
+    release: Path, installation: Installation
 ) -> None:
     payments = installation.payments
     async with payments.running():
-        await installation.start(predecessor)
+        await installation.start(release)
         async with payments.sending():
-            async with installation.unfinished_payments(predecessor, ROOT, "upgrade"):
+            async with installation.unfinished_payments(release, ROOT, "upgrade"):
                 await installation.upgrade()
             await installation.command(ROOT, "reconcile")
-            async with installation.unfinished_payments(ROOT, predecessor, "rollback"):
-                await installation.roll_back(predecessor)
+            async with installation.unfinished_payments(ROOT, release, "rollback"):
+                await installation.roll_back(release)
         for is_done in (
             payments.has_all_receipts,
             lambda: execute(installation.journal, COUNT_OPEN) == [(0,)],
