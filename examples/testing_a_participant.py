@@ -7,7 +7,7 @@ No coordinator is needed:
     a crash after the decision: confirmed, 8 free, 0 held
     refused elsewhere: cancelled, 8 free, 0 held
     half an hour later: 1 reminder
-    warehouse.reserve: 23 passed, 2 not applicable, 3 not checked (lost-updates)
+    warehouse.reserve: 23 passed, 3 not applicable, 3 not checked (lost-updates)
     Lost updates can be found only on production's kind of database, not on SQLite.
 """
 
@@ -41,10 +41,9 @@ class Reserve:
     def try_(self, call: Call[Order], connection: Connection) -> None:
         if call.request.pieces <= 0:
             raise trypact.Refuse("invalid_amount")
-        if call.request.pieces > 10:
+        sql = "UPDATE shelf SET free = free - :pieces, held = held + :pieces WHERE free >= :pieces"
+        if connection.execute(text(sql), asdict(call.request)).rowcount == 0:
             raise trypact.Refuse("out_of_stock")
-        sql = "UPDATE shelf SET free = free - :pieces, held = held + :pieces"
-        connection.execute(text(sql), asdict(call.request))
 
     confirm = statement("UPDATE shelf SET held = held - :pieces, sold = sold + :pieces")
     cancel = statement("UPDATE shelf SET free = free + :pieces, held = held - :pieces")
@@ -103,14 +102,15 @@ async def main() -> None:
         await assert_atomic(env, conserved)
 
     with engine.begin() as connection:
-        connection.execute(text("UPDATE shelf SET free = 1000"))
+        connection.execute(text("UPDATE shelf SET free = 100"))
     report = await conformance(
         make_warehouse,
         "warehouse.reserve",
         {"pieces": 1},
-        refused_payload={"pieces": 99},
+        refused_payload={"pieces": 999},
         probe=shelf,
-        # SQLite runs one writer at a time. Use production's kind of database to find lost updates.
+        # SQLite runs one writer at a time. Use production's kind of database to find lost updates
+        # and overselling.
         waive=["lost-updates"],
     )
     print(report.summary)

@@ -133,10 +133,10 @@ def conformance(
 ) -> None:
     """Test a running participant with failing, duplicate, reordered, concurrent and late calls.
 
-    The test tries about 120 branches and confirms up to 40, and tries a few dozen more for a
-    batch handler, so use a test database. The calls to a URL are signed with the secret in
-    TRYPACT_SIGNING_SECRET. The exit code is 1 if a case fails, or if it is not checked and has no
-    waiver.
+    The test tries up to about 400 branches and confirms up to 40, so use a test database. It can
+    find overselling only if the stock is exhausted within 200 Tries. The calls to a URL are signed
+    with the secret in TRYPACT_SIGNING_SECRET. The exit code is 1 if a case fails, or if it is not
+    checked and has no waiver.
     """
     if _is_url(address):
         payloads = (payload, refused_payload or "", pending_payload or "")

@@ -62,7 +62,7 @@ def test_statements_answer_every_order_of_calls_as_plain_handlers_do(inventory: 
 @on(("sqlite", "aiosqlite", "postgresql", "psycopg", "asyncpg", "mariadb", "mysql"))
 @pytest.mark.long
 def test_statements_pass_the_conformance_suite(inventory: Inventory) -> None:
-    inventory.sql("UPDATE stock SET sellable = 1000")
+    inventory.sql("UPDATE stock SET sellable = 100")
     inventory.store.clock.us = now_us()
 
     def participant() -> Participant:

@@ -6,6 +6,7 @@ holds a call in `trypact_ok`, after the handler and before the commit, until the
 
 import asyncio
 import json
+import re
 from dataclasses import dataclass
 
 from trypact._enums import Kind, Operation
@@ -20,6 +21,7 @@ from trypact.v1 import participant_pb2, transaction_pb2
 from trypact_coordinator.core.events import Refused, Unknown
 
 from tests.support.language_services import Service, connect, execute
+from tests.support.repository import read
 from tests.support.waiting import SECONDS_MAX
 
 _TRIGGER = "TRIGGER gate AFTER UPDATE ON trypact_fence FOR EACH ROW"
@@ -99,6 +101,12 @@ class _Crashes:
             else:
                 run(self._gate.end_session.format(waiting[0][0]))
             assert isinstance(await call, Unknown)
+
+
+def documented_payload(library: str) -> dict[str, object]:
+    """Return the payload with which a library's README runs the suite on its example."""
+    (payload,) = re.findall(r" --payload '(.*?)'", read(f"sdk/{library}/README.md").text)
+    return dict(json.loads(payload))
 
 
 async def check_conformance(

@@ -208,7 +208,7 @@ async def test_batch_handlers_of_the_go_readme_pass_conformance(postgres_url: st
     install_fence(postgres_url)
     with Service(builds.go_recipes_command(), postgres_url) as shop, connect(postgres_url) as query:
         query("CREATE TABLE limits (account text PRIMARY KEY, free bigint, held bigint)")
-        query(f"INSERT INTO limits VALUES ('ada', {MONEY}, 0)")
+        query("INSERT INTO limits VALUES ('ada', 300, 0)")
         subject = ActionUnderTest(
             "limits.use",
             Kind.TCC,
@@ -225,5 +225,6 @@ async def test_batch_handlers_of_the_go_readme_pass_conformance(postgres_url: st
 
     assert (report.failed, report.unwaived) == ((), ("restart",)), str(report)
     passed = {case.name for case in report.results if case.status is CaseStatus.PASSED}
+    assert "overselling" in passed, str(report)
     for name in ("refusals", "results", "duplicates", "late-tries"):
         assert f"{name}-in-batch" in passed, str(report)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.sdk.languages import wallet
-from tests.sdk.languages.conformance import check_conformance
+from tests.sdk.languages.conformance import check_conformance, documented_payload
 from tests.support.language_services import (
     SECRET,
     TOOL_SECONDS_MAX,
@@ -90,7 +90,7 @@ async def test_java_example_passes_all_conformance_cases(mysql_url: str) -> None
             service,
             "wallet.debit",
             # The note shows that the signature is verified on bytes, not on decoded text.
-            payload={"account": "ada", "cents": 510, "note": "é€😀"},
+            payload=documented_payload("java") | {"note": "é€😀"},
             amount="cents",
             refused={"account": "ada", "cents": 2_000_000},
             probe="/accounts/ada",

@@ -21,7 +21,7 @@ from tests.sdk.languages.builds import (
     start_limits,
     start_seats,
 )
-from tests.sdk.languages.conformance import check_conformance
+from tests.sdk.languages.conformance import check_conformance, documented_payload
 from tests.support.language_services import (
     TOOL_SECONDS_MAX,
     execute,
@@ -112,7 +112,7 @@ async def test_go_example_passes_all_conformance_cases(postgres_url: str) -> Non
         await check_conformance(
             limits,
             "limits.use",
-            payload={"account": "ada", "cents": 500},
+            payload=documented_payload("go"),
             amount="cents",
             refused={"account": "ada", "cents": 100_001},
             probe="/limits/ada",
@@ -139,7 +139,7 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
         await check_conformance(
             seats,
             "seats.book",
-            payload={"show": "hamlet", "count": 2},
+            payload=documented_payload("typescript"),
             amount="count",
             refused={"show": "hamlet", "count": 501},
             probe="/shows/hamlet",

@@ -213,16 +213,21 @@ async def check_java_batches_pass_conformance(shop: Service) -> None:
     target = HttpTarget(stock.route, key_of(shop.secret))
     # The cases for lost updates are slow. Only that of the Confirm is needed, as it alone sends a
     # batch of Confirms, which it can count only if they have one amount.
-    cases = [case for case in CASES if not case.name.startswith("lost-update")]
+    cases = [case for case in CASES if not case.name.startswith(("lost-update", "overselling"))]
     of_confirm = [case for case in CASES if case.name == "lost-update-in-confirm"]
     with_one_amount = dataclasses.replace(subject, payload=lambda _: subject.payload(0))
+    overselling = [case for case in CASES if case.name == "overselling"]
+    scarce_item = json.dumps({"sku": scarce, "n": 3}).encode()
+    with_little_stock = dataclasses.replace(subject, payload=lambda _: scarce_item)
     try:
         results = (await run_cases(target, subject, cases)).results
         (confirms,) = (await run_cases(target, with_one_amount, of_confirm)).results
+        (last_item,) = (await run_cases(target, with_little_stock, overselling)).results
     finally:
         await target.close()
     assert [one for one in results if one.status is CaseStatus.FAILED] == []
     assert confirms.status is CaseStatus.PASSED, confirms
+    assert last_item.status is CaseStatus.PASSED, last_item
     passed = {one.name for one in results if one.status is CaseStatus.PASSED}
     for name in ("duplicates", "late-tries", "refusals", "results"):
         assert f"{name}-in-batch" in passed, results

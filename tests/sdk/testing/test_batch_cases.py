@@ -3,8 +3,7 @@
 import itertools
 import json
 import random
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,17 +12,14 @@ import pytest
 import sqlalchemy as sa
 from trypact import Call, Kind, Participant, Refuse, RetryLater, batch_handler
 from trypact._call import IncomingCall
-from trypact._protocol.signatures import key_of
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing._conformance_suite import run_cases
 from trypact.testing._conformance_suite.batches import WRONG_ORDER
 from trypact.testing._conformance_suite.case_run import ActionUnderTest
 from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.http_target import HttpTarget
 from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
-from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget, Target
 
-from tests.support.http_participant import SECRET, served
+from tests.sdk.testing.targets import target_of
 from tests.support.waiting import SECONDS_MAX
 
 Calls = Sequence[Call[int]]
@@ -92,18 +88,6 @@ def engine(tmp_path: Path) -> Iterator[sa.Engine]:
         connection.exec_driver_sql(f"CREATE TABLE stock AS SELECT {STOCK} AS free")
     yield engine
     engine.dispose()
-
-
-@asynccontextmanager
-async def target_of(shop: Participant, front: str) -> AsyncIterator[Target]:
-    if front == "grpc":
-        async with shop.serve() as server:
-            yield RemoteTarget(server.endpoint)
-    elif front == "http":
-        async with served(shop) as url:
-            yield HttpTarget(url, key_of(SECRET))
-    else:
-        yield LocalTarget(lambda: shop)
 
 
 async def verdicts(

@@ -19,13 +19,13 @@ PIECE = {"pieces": 1}
 TOO_MANY = {"pieces": 1_000}
 WAITING = {"pieces": 1, "waits": True}
 INPUTS = ["probe", "refused-payload", "restart"]
-OF_HANDLERS = ("lost-update", "decimal-places")
+OF_HANDLERS = ("lost-update", "decimal-places", "overselling")
 
 
 def test_every_conformance_case_has_a_broken_fence() -> None:
     failing = {fence.failing_case for fence in BROKEN_FENCES}
 
-    # test_lost_updates.py and test_batch_cases.py break the other cases.
+    # test_lost_updates.py, test_overselling.py and test_batch_cases.py break the other cases.
     names = {case.name for case in CASES if not case.name.startswith(OF_HANDLERS)}
     assert {name for name in names if not name.endswith("-in-batch")} == failing
 
@@ -162,7 +162,7 @@ async def test_conformance_report_names_what_unchecked_cases_require(warehouse: 
     assert "supply a way to restart the participant. Cases: crash-between-calls" in text
     assert text.splitlines()[-2:] == [
         (
-            "warehouse.reserve: 11 passed, 2 not applicable, 15 not checked "
+            "warehouse.reserve: 11 passed, 3 not applicable, 15 not checked "
             "(probe, refused-payload, restart)"
         ),
         "Lost updates can be found only on production's kind of database, not on SQLite.",

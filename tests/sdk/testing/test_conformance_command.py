@@ -115,7 +115,7 @@ async def test_conformance_command_exits_0_when_omitted_checks_are_waived(addres
     assert "not checked (refused-payload): supply a payload that the action refuses." in ran.out
     assert rows[-2:] == [
         (
-            "warehouse.reserve: 11 passed, 2 not applicable, 15 not checked "
+            "warehouse.reserve: 11 passed, 3 not applicable, 15 not checked "
             "(probe, refused-payload, restart)"
         ),
         "Lost updates can be found only on production's kind of database, not on SQLite.",
@@ -230,7 +230,7 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
         kill((tmp_path / "pid").read_text())
 
     assert ran.code == 0, ran.out + ran.err
-    assert "kiosk.sell: 24 passed, 1 not applicable, 3 not checked (lost-updates)" in ran.out
+    assert "kiosk.sell: 24 passed, 2 not applicable, 3 not checked (lost-updates)" in ran.out
 
 
 async def test_conformance_command_names_remedy_for_a_registered_participant(

@@ -51,7 +51,7 @@ ACTIONS = [
     ActionCase(
         harnesses.BALANCE,
         "freeze",
-        lambda n: {"order_id": n, "user_id": 1, "amount": 1},
+        lambda n: {"order_id": n, "user_id": 1, "amount": 20},
         ("account",),
         lambda n: {"order_id": n, "user_id": 1, "amount": 10_000},
     ),

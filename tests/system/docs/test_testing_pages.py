@@ -1,6 +1,7 @@
 """Runs the examples of the page about conformance tests and fault injection."""
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -26,12 +27,28 @@ def test_conformance_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> 
     page = sections(CONFORMANCE_PAGE)
     sandbox.save(page[""])
 
-    run_as_shown(sandbox, page["Run the conformance suite"])
+    run_as_shown(sandbox, page["Run the conformance suite"][:3])
     run_as_shown(sandbox, page["Test whole transactions"])
     run_as_shown(sandbox, page["Open an environment in a fixture"])
     test, command = page["Tests of views"]
     sandbox.save([test])
     assert "1 passed" in sandbox.run(command.text)
+
+
+@pytest.mark.parametrize("is_locked", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_conformance_page_checks_overselling(
+    sandbox: Sandbox, postgres_url: str, is_locked: bool
+) -> None:
+    page = sections(CONFORMANCE_PAGE)
+    test, command = page["Run the conformance suite"][3:]
+    check = "WHERE free" if is_locked else "WHERE (SELECT free FROM stock)"
+    sandbox.save([replace(each, text=each.text.replace("WHERE free", check)) for each in page[""]])
+    sandbox.save([test])
+    sandbox.environment["TEST_DATABASE_URL"] = postgres_url
+
+    ran = sandbox.run_unchecked(command.text)
+
+    assert ("1 passed in" if is_locked else "failed  overselling") in ran.stdout
 
 
 @pytest.mark.soak
@@ -44,7 +61,7 @@ def test_conformance_page_shows_the_output_of_the_command(sandbox: Sandbox) -> N
 
     right = sandbox.run_unchecked(with_actual_port(sandbox, start, command))
     assert right.returncode == 0
-    assert "21 passed, 2 not applicable, 5 not checked (restart, lost-updates)" in right.stdout
+    assert "21 passed, 3 not applicable, 5 not checked (restart, lost-updates)" in right.stdout
 
     wrong = sandbox.run_unchecked(with_actual_port(sandbox, start_wrong, wrong_command))
     assert wrong.returncode == 1

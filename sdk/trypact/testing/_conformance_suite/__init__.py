@@ -2,9 +2,9 @@
 
     report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, probe=count)
 
-The cases cover atomicity, crashes, lost updates, rounded amounts, batch handlers, and duplicate,
-reordered, concurrent and late calls. The command `trypact conformance ADDRESS ACTION` runs them
-against a participant in any language.
+The cases cover atomicity, crashes, lost updates, overselling, rounded amounts, batch handlers, and
+duplicate, reordered, concurrent and late calls. The command `trypact conformance ADDRESS ACTION`
+runs them against a participant in any language.
 """
 
 import asyncio
@@ -59,7 +59,8 @@ async def conformance(
         action: for example "inventory.reserve"; optional if the participant has only one action.
         payload: a payload that the action can accept about sixty times in a row, or a function that
             returns such a payload for a number, which is different for each branch. Only
-            branches that change the same rows can show a lost update.
+            branches that change the same rows can show a lost update, and only a stock that is
+            exhausted within 200 Tries can show overselling.
         refused_payload: a payload that the action refuses, or a function that returns it.
         pending_payload: the same for a payload whose Try returns PENDING, which is then declined.
         metadata: the metadata of each call, for example its tenant.
@@ -103,23 +104,18 @@ async def _run_all_kinds(
     target: LocalTarget, subject: ActionUnderTest, kinds: Sequence[Kind]
 ) -> Report:
     """Run the cases for each kind, and close the target. Raises NotConformant."""
+    subjects = [
+        replace(subject, kind=kind, fits_request=partial(target.fits_request, subject.action, kind))
+        for kind in kinds
+    ]
     try:
         with folded_log():
-            reports = []
-            for kind in kinds:
-                fits = partial(target.fits_request, subject.action, kind)
-                of_kind = replace(subject, kind=kind, fits_request=fits)
-                reports.append(await run_cases(target, of_kind))
+            report = await _run_for_each(target, subjects, CASES)
     finally:
         await target.close()
-    whole = replace(
-        reports[0],
-        results=tuple(each for one in reports for each in one.results),
-        needs_production_database=any(one.needs_production_database for one in reports),
-    )
-    if not whole.passed:
-        raise NotConformant(whole)
-    return whole
+    if not report.passed:
+        raise NotConformant(report)
+    return report
 
 
 def _served(participant: Participant, action: str | None) -> tuple[str, Sequence[Kind]]:
@@ -140,22 +136,31 @@ async def run_cases(
 
     Raises Unreachable, and NotServed if the participant does not have the action.
     """
-    await target.wait_ready(subject.request_timeout)
-    description = await _describe(target, subject)
-    findings = Findings(description)
+    return await _run_for_each(target, [subject], cases)
+
+
+async def _run_for_each(
+    target: Target, subjects: Sequence[ActionUnderTest], cases: Sequence[Case]
+) -> Report:
+    """Run the cases for subjects that differ only in their kind."""
+    await target.wait_ready(subjects[0].request_timeout)
+    findings = {each.kind: Findings(await _describe(target, each)) for each in subjects}
+    steps = [(case, each) for each in subjects for case in cases if each.kind in case.kinds]
     results: list[CaseResult] = []
-    obstacle = ""
-    for case in cases:
-        run = CaseRun(target, subject, findings)
-        if subject.kind in case.kinds and case.applies_to(run):
-            results.append(await _run(case, run, obstacle))
+    for case, subject in sorted(steps, key=lambda step: step[0].runs_last):
+        run = CaseRun(target, subject, findings[subject.kind])
+        if case.applies_to(run):
+            results.append(await _run(case, run))
             if case.name in _PREREQUISITES and results[-1].status is CaseStatus.FAILED:
-                obstacle = f"repair the fault of {case.name} first"
+                run.findings.failed_prerequisite = case.name
     return Report(
-        subject.action,
+        subjects[0].action,
         tuple(results),
-        frozenset(subject.waived),
-        needs_production_database=description.is_on_sqlite and not description.counter_operations,
+        frozenset(subjects[0].waived),
+        needs_production_database=any(
+            each.description.is_on_sqlite and not each.description.counter_operations
+            for each in findings.values()
+        ),
     )
 
 
@@ -169,10 +174,10 @@ async def _describe(target: Target, subject: ActionUnderTest) -> Description:
     return await target.describe(subject.action, subject.kind)
 
 
-async def _run(case: Case, run: CaseRun, obstacle: str) -> CaseResult:
+async def _run(case: Case, run: CaseRun) -> CaseResult:
     result = partial(CaseResult, case.name, run.subject.kind, case.description)
-    if obstacle:
-        return result(CaseStatus.NOT_CHECKED, obstacle)
+    if failed := run.findings.failed_prerequisite:
+        return result(CaseStatus.NOT_CHECKED, f"repair the fault of {failed} first")
     try:
         case.require(run.subject)
         await case.run(run)

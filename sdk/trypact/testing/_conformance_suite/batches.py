@@ -42,6 +42,10 @@ WRONG_ORDER = (
     "A call in a batch has got the answer of another call. A batch handler must return one result "
     "for each call in the order of `calls`, even if it processes them in another order."
 )
+NO_BATCH_OVER_HTTP = (
+    "in Python, calls over HTTP form a batch only by chance; run this case over gRPC, or with "
+    "`trypact.testing.conformance`"
+)
 _NO_BATCH = "no batch was observed; supply a payload that the action accepts twice in one batch"
 _TOO_SLOW = (
     "each batch with a refusal was so slow that its calls ran alone; run the suite on an idle "
@@ -72,11 +76,7 @@ class _Sender:
 
     def __init__(self, case: CaseRun, waiver: str) -> None:
         if not can_send_batch(case):
-            raise NotChecked(
-                "in Python, calls over HTTP form a batch only by chance; run this case over gRPC, "
-                "or with `trypact.testing.conformance`",
-                waiver,
-            )
+            raise NotChecked(NO_BATCH_OVER_HTTP, waiver)
         self._case = case
         self.operation = _first_operation(case.subject.kind)
 

@@ -107,6 +107,10 @@ class Findings:
     invisible: set[Operation] = field(default_factory=set)
     # Whether a rehearsal has found a fence for effects that no rollback can undo.
     has_external_effects: bool = False
+    # The operations whose commit the fence has not delayed, although a case has requested it.
+    undelayed: set[Operation] = field(default_factory=set)
+    # The failed case without which the later cases cannot run.
+    failed_prerequisite: str = ""
 
 
 class Failed(Exception):
@@ -157,6 +161,14 @@ class Branch(NamedTuple):
     branch_id: str
     payload: bytes
 
+    def with_new_xid(self, branch_id: str) -> "Branch":
+        """Return a branch of a new transaction with the same payload."""
+        return Branch(_new_xid(), branch_id, self.payload)
+
+
+def _new_xid() -> str:
+    return f"conformance-{new_xid()}"
+
 
 class Batch(NamedTuple):
     """The answers to calls that were sent together."""
@@ -186,9 +198,7 @@ class CaseRun:
     def branch(self, branch_id: str = "b", payload: Callable[[int], bytes] | None = None) -> Branch:
         """Return a branch of a new transaction, by default with the accepted payload."""
         number = next(self.subject.numbers)
-        return Branch(
-            f"conformance-{new_xid()}", branch_id, (payload or self.subject.payload)(number)
-        )
+        return Branch(_new_xid(), branch_id, (payload or self.subject.payload)(number))
 
     # ------------------------------------------------------------ calls
 

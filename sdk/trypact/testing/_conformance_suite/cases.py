@@ -16,7 +16,7 @@ from trypact_coordinator.core.transaction import FenceStatus
 
 from trypact import _clock as clock
 from trypact._enums import Kind, Operation
-from trypact.testing._conformance_suite import amounts, batches, lost_updates
+from trypact.testing._conformance_suite import amounts, batches, lost_updates, overselling
 from trypact.testing._conformance_suite.case_run import (
     CANCEL_MUST,
     CONFIRM_MUST,
@@ -90,6 +90,8 @@ class Case(NamedTuple):
     # The operation whose effects the probe must show, if even a participant without a fence would
     # give the right answers.
     observes: Operation | None = None
+    # Whether it runs after the other cases of all kinds, because it may use up the user's payloads.
+    runs_last: bool = False
 
     @property
     def name(self) -> str:
@@ -633,7 +635,8 @@ CASES: tuple[Case, ...] = (
     Case(batches.late_tries_in_batch, _WITH_TRY, applies_to=batches.can_send_batch),
     Case(batches.refusals_in_batch, frozenset(Kind), applies_to=batches.has_batch_handler),
     Case(batches.results_in_batch, frozenset(Kind), applies_to=batches.has_batch_handler),
-    # These come last, because they may use up most of a limited stock.
+    # These come late, because they may use up most of a limited stock.
     Case(lost_updates.lost_update_in_confirm, _TCC, _require_probe),
     Case(lost_updates.lost_update_in_delivery, _DELIVERIES, _require_probe),
+    Case(overselling.overselling, _WITH_TRY, runs_last=True),
 )

@@ -117,11 +117,11 @@ async def lost_update_in_cancel(case: CaseRun) -> None:
     """Concurrent Cancels of different branches all take effect."""
     case.require_visible(Operation.CANCEL)
     before = await case.business_state()
-    measured = await _open_at_least(case, _PAIR, _MEASURED_CALLS)
+    measured = await _open_at_least(case, Operation.CANCEL, _PAIR, _MEASURED_CALLS)
     await succeed_in_turn(case, Operation.CANCEL, measured)
     overlap = Overlap(case, Operation.CANCEL, measured[0])
     for calls, send in _rounds(case, Operation.CANCEL, overlap):
-        branches = await _open_at_least(case, _PAIR, calls)
+        branches = await _open_at_least(case, Operation.CANCEL, _PAIR, calls)
         await _finish(case, Operation.CANCEL, branches, send)
         await case.expect_state(before, LOST_UPDATE)
     overlap.require()
@@ -131,7 +131,7 @@ async def lost_update_in_confirm(case: CaseRun) -> None:
     """Concurrent Confirms of different branches all take effect."""
     case.require_visible(Operation.CONFIRM)
     # At least one branch is cancelled, so that the case does not use up a limited stock.
-    branches = await _open_at_least(case, _COUNTED_MIN + 1, _COUNTED_MAX + 1)
+    branches = await _open_at_least(case, Operation.CONFIRM, _COUNTED_MIN + 1, _COUNTED_MAX + 1)
     pairs_max = (len(branches) - 1 - _UNPAIRED) // _PAIR
     unused = iter(branches)
     overlap, changes = await _count(case, Operation.CONFIRM, unused, pairs_max)
@@ -235,13 +235,15 @@ async def open_branches(case: CaseRun, count: int) -> list[Branch]:
     return opened
 
 
-async def _open_at_least(case: CaseRun, needed: int, wanted: int) -> list[Branch]:
+async def _open_at_least(
+    case: CaseRun, operation: Operation, needed: int, wanted: int
+) -> list[Branch]:
     """Return up to `wanted` open branches. With too few, cancel them and raise NotChecked."""
     branches = await open_branches(case, wanted)
     if len(branches) < needed:
         await succeed_in_turn(case, Operation.CANCEL, branches)
         # The waiver is not that of the Try, which can lose an update even with a single seat.
-        raise known_obstacle(case) or NotChecked(_TOO_FEW_TO_FINISH, "open-branches")
+        raise known_obstacle(case, operation) or NotChecked(_TOO_FEW_TO_FINISH, "open-branches")
     return branches
 
 

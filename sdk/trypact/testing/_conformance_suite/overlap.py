@@ -87,7 +87,7 @@ class Overlap:
         self._sent = 0
         self._overlapped = 0
         # The reason why no further pair can show a lost update.
-        self._obstacle = known_obstacle(case)
+        self._obstacle = known_obstacle(case, operation)
 
     @property
     def needs_pair(self) -> bool:
@@ -137,6 +137,7 @@ class Overlap:
         ended_at = max(first.answered_at, second.answered_at)
         is_independent = isinstance(second.answer, Ok | Pending) and ended_at < waits_in_turn
         if first.answered_at < 1:
+            self._case.findings.undelayed.add(self._operation)
             self._obstacle = NotChecked(_NO_WAIT, WAIVER)
         elif is_independent and not is_alike:
             self._obstacle = NotChecked(_OTHER_ROWS, WAIVER)
@@ -149,11 +150,13 @@ class Overlap:
             self._wait_ms = bounded_slow_commit_ms(factor * self._wait_ms)
 
 
-def known_obstacle(case: CaseRun) -> NotApplicable | NotChecked | None:
-    """Return the outcome for an action whose calls cannot be made to overlap; else None."""
+def known_obstacle(case: CaseRun, operation: Operation) -> NotApplicable | NotChecked | None:
+    """Return the outcome for an operation whose calls cannot be made to overlap; else None."""
     description = case.findings.description
     if case.findings.has_external_effects:
         return NotChecked("the fence cannot delay an external effect", "external-effects")
+    if operation in case.findings.undelayed:
+        return NotChecked(_NO_WAIT, WAIVER)
     if not description.is_on_sqlite:
         return None
     if description.counter_operations:
