@@ -14,6 +14,9 @@ import (
 type BatchHandler[Tx, P any] func(ctx context.Context, tx Tx, calls []Call[P]) error
 
 // A BatchTryHandler is a [BatchHandler] that returns exactly one [Answer] for each call, in any order.
+//
+// If it refuses a call, tx is rolled back, and the handler runs again with only the accepted calls.
+// If that run refuses a call too, the handler receives each call of the batch alone.
 type BatchTryHandler[Tx, P any] func(ctx context.Context, tx Tx, calls []Call[P]) ([]Answer, error)
 
 // An Answer is the result or the refusal of one Try in a batch. [Accepted] and [Refused] create it.
@@ -23,13 +26,15 @@ type Answer struct {
 	refusal *Refusal
 }
 
+func (a Answer) isRefusal() bool { return a.refusal != nil }
+
 // Accepted returns the answer to a successful Try. The result is that of a [TryHandler], or nil.
 func Accepted[P any](call Call[P], result any) Answer {
 	return Answer{key: call.Key, result: result}
 }
 
-// Refused returns the answer to a refused Try. Unlike [Refuse], it rolls nothing back in a batch,
-// so the handler must have written nothing for this call.
+// Refused returns the answer to a refused Try, whose writes are rolled back. Unlike the error of
+// [Refuse], it lets the other calls of the batch share a commit.
 func Refused[P any](call Call[P], reason string) Answer {
 	return Answer{key: call.Key, refusal: &Refusal{Reason: reason}}
 }

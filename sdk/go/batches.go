@@ -17,6 +17,10 @@ import (
 // A batch is a request with several calls of one batch handler, which share a local transaction.
 // It handles only successes and refused Tries. Every other call gets no answer, so that the
 // coordinator sends it alone.
+//
+// A handler may have written for a call before it refuses that call, so a run with a refusal never
+// commits. A second transaction reruns the accepted calls and stores the refusals. Both share one
+// commit, because an accepted call may have taken what a refused call lacked.
 
 const (
 	batchHeader     = "Trypact-Batch"
@@ -31,6 +35,9 @@ var (
 	errMixedMetadata = errors.New("the calls differ in their metadata, which Transactions may read")
 	errCaughtError   = errors.New("the handler has refused a call, and one of its statements has failed")
 	errNoneClaimed   = errors.New("no call of the batch needs its handler")
+	errRefusals      = errors.New("the handler has refused a call, so its run is rolled back")
+	errRefusedRerun  = errors.New("the handler has refused a call that its first run had accepted")
+	errClaimLost     = errors.New("a call has expired or was answered elsewhere before the rerun")
 )
 
 // decodeCalls returns the calls of a batch, or else the single call. Even after an error it returns
@@ -121,6 +128,7 @@ type batch[Tx any] struct {
 	shared      Envelope // for Transactions: only the fields that hold for all calls
 
 	claimed   []incomingCall
+	refusals  []Answer // of the run that was rolled back
 	callbacks *callbacks
 	answers   map[Key]string
 }
@@ -144,15 +152,22 @@ func (b *batch[Tx]) run(ctx context.Context, limit timeLimit, calls []incomingCa
 	if err := b.fence.checkRollback(ctx, b.shared); err != nil {
 		return err
 	}
-	if err := b.commit(ctx, limit, valid); err != nil || b.fence.isBuiltIn {
+	err = b.commit(ctx, limit, valid, b.runFirst)
+	if err == errRefusals {
+		err = b.commit(ctx, limit, b.claimed, b.rerunAccepted)
+	}
+	if err != nil || b.fence.isBuiltIn {
 		return err
 	}
 	limit.resume()
 	return b.checkCommit(ctx)
 }
 
-// commit claims the calls, runs the handler and stores its answers, all in one local transaction.
-func (b *batch[Tx]) commit(ctx context.Context, limit timeLimit, calls []incomingCall) error {
+// commit stores the answers that run returns for the calls, in the same local transaction.
+func (b *batch[Tx]) commit(
+	ctx context.Context, limit timeLimit, calls []incomingCall,
+	run func(context.Context, Tx, Conn, []incomingCall) ([]Answer, error),
+) error {
 	logger := b.participant.Logger
 	defer func() { b.callbacks.run(logger) }()
 	return b.fence.transact(ctx, b.shared, func(tx Tx, conn Conn) error {
@@ -161,10 +176,7 @@ func (b *batch[Tx]) commit(ctx context.Context, limit timeLimit, calls []incomin
 		if err := limit.applyTo(ctx, conn); err != nil {
 			return err
 		}
-		if err := b.claim(ctx, conn, calls); err != nil {
-			return err
-		}
-		answers, err := b.runWithoutCaughtErrors(ctx, tx, conn)
+		answers, err := run(ctx, tx, conn, calls)
 		if err != nil {
 			return err
 		}
@@ -173,6 +185,49 @@ func (b *batch[Tx]) commit(ctx context.Context, limit timeLimit, calls []incomin
 		}
 		return limit.suspend()
 	})
+}
+
+// runFirst claims the calls and runs the handler. It fails with errRefusals if a rerun must follow.
+func (b *batch[Tx]) runFirst(ctx context.Context, tx Tx, conn Conn, calls []incomingCall) ([]Answer, error) {
+	if err := b.claim(ctx, conn, calls); err != nil {
+		return nil, err
+	}
+	answers, err := b.runWithoutCaughtErrors(ctx, tx, conn)
+	if err != nil || !slices.ContainsFunc(answers, Answer.isRefusal) {
+		return answers, err
+	}
+	// This routine fails if an error has aborted or ended the transaction, which may have caused the
+	// refusals. Unlike trypact_end_all, it does not make the run ready for a commit.
+	if _, err := conn.call(ctx, "trypact_try_result", b.claimed[0].argument); err != nil {
+		return nil, err
+	}
+	b.refusals = slices.DeleteFunc(answers, func(a Answer) bool { return !a.isRefusal() })
+	return nil, errRefusals
+}
+
+// rerunAccepted claims the calls of the first run again, and runs the handler without the refused
+// calls. It fails unless all other calls succeed again, because the refusals may depend on them.
+func (b *batch[Tx]) rerunAccepted(ctx context.Context, tx Tx, conn Conn, calls []incomingCall) ([]Answer, error) {
+	if err := b.claim(ctx, conn, calls); err != nil {
+		return nil, err
+	}
+	if len(b.claimed) < len(calls) {
+		return nil, errClaimLost
+	}
+	accepted := slices.DeleteFunc(slices.Clone(calls), func(call incomingCall) bool {
+		return slices.ContainsFunc(b.refusals, func(a Answer) bool { return a.key == call.Key })
+	})
+	if len(accepted) == 0 {
+		return b.refusals, nil
+	}
+	answers, err := b.runHandler(ctx, tx, conn, accepted)
+	if err != nil {
+		return nil, err
+	}
+	if slices.ContainsFunc(answers, Answer.isRefusal) {
+		return nil, errRefusedRerun
+	}
+	return append(answers, b.refusals...), nil
 }
 
 func (b *batch[Tx]) claim(ctx context.Context, conn Conn, calls []incomingCall) error {
@@ -200,18 +255,18 @@ func (b *batch[Tx]) claim(ctx context.Context, conn Conn, calls []incomingCall) 
 	return nil
 }
 
-// runWithoutCaughtErrors fails if a refusal may follow from an error, such as a duplicate key. MySQL
-// would keep the earlier writes of the refused call, whereas PostgreSQL aborts the transaction.
+// runWithoutCaughtErrors fails if a refusal may follow from the error of another call, such as a
+// duplicate key in a shared INSERT. MySQL continues after it, whereas PostgreSQL aborts the transaction.
 func (b *batch[Tx]) runWithoutCaughtErrors(ctx context.Context, tx Tx, conn Conn) ([]Answer, error) {
 	if conn.dialect != MySQL || b.shared.Operation != OperationTry {
-		return b.runHandler(ctx, tx, conn)
+		return b.runHandler(ctx, tx, conn, b.claimed)
 	}
 	before, err := conn.rollbacks(ctx)
 	if err != nil {
 		return nil, err
 	}
-	answers, err := b.runHandler(ctx, tx, conn)
-	if err != nil || !slices.ContainsFunc(answers, func(a Answer) bool { return a.refusal != nil }) {
+	answers, err := b.runHandler(ctx, tx, conn, b.claimed)
+	if err != nil || !slices.ContainsFunc(answers, Answer.isRefusal) {
 		return answers, err
 	}
 	after, err := conn.rollbacks(ctx)
@@ -232,9 +287,9 @@ func (c Conn) rollbacks(ctx context.Context) (count string, err error) {
 
 // runHandler returns the handler's answers, unless it may have ignored a lock timeout. Only its
 // duration shows that, because the statements for later calls remove all other traces.
-func (b *batch[Tx]) runHandler(ctx context.Context, tx Tx, conn Conn) ([]Answer, error) {
-	calls := make([]Envelope, len(b.claimed))
-	for i, call := range b.claimed {
+func (b *batch[Tx]) runHandler(ctx context.Context, tx Tx, conn Conn, claimed []incomingCall) ([]Answer, error) {
+	calls := make([]Envelope, len(claimed))
+	for i, call := range claimed {
 		argument := call.argument
 		calls[i] = call.Envelope
 		calls[i].callbacks = b.callbacks
@@ -246,7 +301,7 @@ func (b *batch[Tx]) runHandler(ctx context.Context, tx Tx, conn Conn) ([]Answer,
 	for _, answer := range answers {
 		// On PostgreSQL, the transaction survives a lock timeout only through the handler's savepoint.
 		if conn.dialect == MySQL && mayHaveReached(shortestMySQLLockWait, elapsed) ||
-			conn.dialect == PostgreSQL && answer.refusal != nil && mayHaveReached(shortWait.onPostgres(0), elapsed) {
+			conn.dialect == PostgreSQL && answer.isRefusal() && mayHaveReached(shortWait.onPostgres(0), elapsed) {
 			return nil, fmt.Errorf("%w, because it has run for %s", errDoubtfulAnswer, elapsed)
 		}
 	}
@@ -263,7 +318,7 @@ type wireOutcome struct {
 }
 
 func (a Answer) toWire(ctx context.Context, conn Conn, kind Kind) (wireOutcome, error) {
-	if a.refusal != nil {
+	if a.isRefusal() {
 		reason, err := conn.storable(ctx, a.refusal.Reason)
 		return wireOutcome{Key: a.key, Kind: kind, Refused: &reason}, err
 	}
@@ -284,7 +339,7 @@ func (b *batch[Tx]) store(ctx context.Context, conn Conn, answers []Answer) erro
 	b.answers = make(map[Key]string, len(answers))
 	outcomes := []wireOutcome{}
 	for _, answer := range answers {
-		if answer.result == nil && answer.refusal == nil {
+		if answer.result == nil && !answer.isRefusal() {
 			b.answers[answer.key] = `{"ok": null}`
 			continue
 		}

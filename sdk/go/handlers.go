@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"time"
 )
 
@@ -160,7 +161,7 @@ func decodeCall[P any](raw Envelope) (Call[P], error) {
 		Attempt:       raw.Attempt,
 		Decision:      raw.Decision,
 		Initiator:     raw.Initiator,
-		Metadata:      raw.Metadata,
+		Metadata:      maps.Clone(raw.Metadata), // a handler may change it, and then run again
 		TraceParent:   raw.TraceParent,
 		Payload:       payload,
 		tryResult:     raw.tryResult,

@@ -26,7 +26,7 @@ const (
 
 type answers = []trypact.Answer
 
-// batchBank serves bank.all, whose Try reverses its calls and refuses negative amounts.
+// batchBank serves bank.all, whose Try reverses its calls and refuses negative amounts after their writes.
 type batchBank struct {
 	*bank
 	kind      string
@@ -61,11 +61,11 @@ func (b *batchBank) serve(p *trypact.Participant[*sql.Tx]) {
 		slices.Reverse(calls)
 		run := batchRun{batchBank: b, ctx: ctx, tx: tx, calls: calls}
 		for _, c := range calls {
+			must(0, b.write(tx, fmt.Sprint(c.Operation, c.Payload.Cents)))
 			if c.Payload.Cents < 0 {
 				run.answers = append(run.answers, trypact.Refused(c, "NÖ"))
 				continue
 			}
-			must(0, b.write(tx, fmt.Sprint(c.Operation, c.Payload.Cents)))
 			run.answers = append(run.answers, trypact.Accepted(c, c.Payload.Cents))
 		}
 		b.finally(&run)
@@ -305,17 +305,71 @@ func TestMySQLRunsNoBatchAfterALongLockWaitHasFailed(t *testing.T) {
 	})
 }
 
-func TestBatchKeepsNoWritesOfACallThatIsRefusedAfterADuplicateKey(t *testing.T) {
+func TestBatchStoresNoRefusalAfterAFailedStatementOrARollback(t *testing.T) {
 	withBatches(t, func(b *batchBank) {
-		b.finally = func(r *batchRun) {
-			if _, err := r.tx.Exec("INSERT INTO locks SELECT * FROM locks WHERE id = 1"); err != nil {
-				r.answers[0] = trypact.Refused(r.calls[0], "NO")
+		for _, statement := range []string{"INSERT INTO locks SELECT * FROM locks WHERE id = 1", "ROLLBACK"} {
+			b.finally = func(r *batchRun) {
+				r.tx.Exec(statement)
+				r.tx.Exec(firstRow) // a later statement clears the session's last error
 			}
-			r.tx.Exec(firstRow) // a later statement clears the session's last error
+			b.expectAnswers(b.calls("try", -1, -2), alone, alone)
+			b.expectEffects("")
 		}
-		b.expectAnswers(b.calls("try", 1, 2), alone, alone)
-		b.expectEffects("")
 	})
+}
+
+func TestRerunOfABatchHasFreshCallsAndFollowsTheCallbacksOfTheFirstRun(t *testing.T) {
+	withBatches(t, func(b *batchBank) {
+		var seen []string
+		b.finally = func(r *batchRun) {
+			if len(r.calls) == 2 {
+				seen = nil // expectAnswers may send the batch again
+			}
+			accepted := r.calls[0]
+			seen = append(seen, fmt.Sprint(len(r.calls), accepted.Metadata))
+			clear(accepted.Metadata)
+			accepted.AfterTransaction(func() { seen = append(seen, "ended") })
+		}
+		calls := b.calls("try", -1, 2)
+		calls[1] = with(calls[1], `"metadata": {"user": "ada"}`)
+		b.expectAnswers(calls, `{"refused": "NÖ"}`, `{"ok": 2}`)
+		expectValues(b.t, seen, "2 map[user:ada]", "ended", "1 map[user:ada]", "ended")
+		b.expectEffects("try2")
+	})
+}
+
+func TestBatchStoresNoRefusalUnlessItsRerunSucceeds(t *testing.T) {
+	sendAfterRollback := func(operation string, cents int) func(*batchRun) {
+		return func(r *batchRun) {
+			request := signed(r.batchBank.calls(operation, cents)[0], time.Now())
+			r.calls[0].AfterTransaction(func() { r.expect(request, "200") })
+		}
+	}
+	const firstRun, rerun = 3, 2 // their numbers of calls
+	for name, fault := range map[string]struct {
+		in      int
+		cause   func(*batchRun)
+		effects string
+	}{
+		"error":     {rerun, func(r *batchRun) { r.err = errors.New("broken") }, ""},
+		"refusal":   {rerun, (*batchRun).refuse, ""},
+		"cancel":    {firstRun, sendAfterRollback("cancel", 1), ""},
+		"duplicate": {firstRun, sendAfterRollback("try", 1), "try1"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withBatches(t, func(b *batchBank) {
+				b.finally = func(r *batchRun) {
+					if len(r.calls) == fault.in {
+						fault.cause(r)
+					}
+				}
+				b.expectAnswers(b.calls("try", 1, 2, -3), alone, alone, alone)
+				b.expectEffects(fault.effects)
+				b.finally = func(r *batchRun) { r.accept(0) }
+				b.expect(b.try(-3), `200 {"ok": 0}`)
+			})
+		})
+	}
 }
 
 func TestBatchHandlerThatCommitsIsNeitherOkNorRepeated(t *testing.T) {

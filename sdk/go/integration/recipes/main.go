@@ -174,6 +174,7 @@ func main() {
 	if address.Scheme == "postgresql" {
 		dialect, driver = trypact.PostgreSQL, postgres.Open(address.String())
 		pool := must(pgxpool.New(background, address.String()))
+		servePgxCarts(pool)
 		serve("sqlc", must(withSqlc(pool)), moveSqlc)
 		serve("handler-on-pool", must(withSqlc(pool)), func(_ *store.Queries, m move) error {
 			return moveSqlc(store.New(pool), m)
@@ -214,6 +215,7 @@ func main() {
 	serveWrongWays(db, dialect)
 	serveLocks(db, dialect)
 	serveBatches(db, dialect)
+	serveSQLAndGormCarts(orm, dialect)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
 	log.Print("listening on ", listener.Addr())
 	log.Fatal(http.Serve(listener, nil))

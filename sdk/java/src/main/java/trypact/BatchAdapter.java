@@ -23,7 +23,7 @@ record BatchAdapter<P>(BatchHandler<P> handler) implements Handler<P> {
   @Override
   public Call.Accepted run(Call<P> call) throws Exception {
     runAll(List.of(call));
-    if (call.refusal != null) {
+    if (call.isRefused()) {
       throw new Refusal(call.refusal);
     }
     return call.ok();

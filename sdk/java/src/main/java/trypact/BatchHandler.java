@@ -6,8 +6,9 @@ import java.util.List;
  * Business code that runs concurrent calls of one operation in one local transaction, so that they
  * share a request and a commit. {@link Handler#batch} turns it into the handler of an action.
  *
- * <p>A returned refusal rolls nothing back, so write nothing for a refused call. An exception rolls
- * back all calls, and the coordinator then sends each call alone, in a list of one.
+ * <p>If the handler returns a refusal for a Try, its transaction is rolled back, and it runs again
+ * with only the accepted calls. After an exception, or a refusal in that rerun, all calls are
+ * rolled back, and the coordinator sends each call alone, in a list of one.
  */
 @FunctionalInterface
 public interface BatchHandler<P> {

@@ -10,6 +10,7 @@ import java.io.IOException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
@@ -20,13 +21,39 @@ import trypact.internal.Interruptions;
 import trypact.internal.Routines;
 
 /**
- * The local transaction of a batch. It commits only successes and refused Tries, and throws after
+ * The local transactions of a batch. They commit only successes and refused Tries, and throw after
  * anything else, so that the rules for the other outcomes exist only for single calls.
+ *
+ * <p>A handler may have written for a call before it refuses that call, so a run with a refusal
+ * never commits. A second transaction reruns the accepted calls and stores the refusals. Both share
+ * one commit, because an accepted call may have taken what a refused call lacked.
  */
 final class BatchRun<P> {
   /** Rolls back a transaction that has no call for the handler. */
   @SuppressWarnings("serial")
   private static final class NothingClaimed extends RuntimeException {}
+
+  /** Rolls back a first run that has refused a call, and has the facts for the rerun. */
+  @SuppressWarnings("serial")
+  private static final class DiscardedRun extends RuntimeException {
+    final List<CallRequest> claimed = new ArrayList<>();
+    final Map<CallRequest, String> refusals = new HashMap<>();
+
+    DiscardedRun(List<? extends Call<?>> calls) {
+      super("the handler has refused a call, so its run is rolled back");
+      for (Call<?> call : calls) {
+        claimed.add(call.request);
+        if (call.isRefused()) {
+          refusals.put(call.request, call.refusal);
+        }
+      }
+    }
+  }
+
+  /** Gives each claimed call its outcome, or throws to roll the transaction back. */
+  private interface Run<P> {
+    void answer(Connection db, Interruptions interruptions, List<Call<P>> calls) throws Exception;
+  }
 
   private static final String OK = "{\"ok\": null}";
 
@@ -50,7 +77,7 @@ final class BatchRun<P> {
   Map<CallRequest, String> answers() throws Exception {
     fence.checkRollback(envelope);
     try {
-      Map<CallRequest, String> answers = fence.transactWithCallbacks(envelope, this::fenced);
+      Map<CallRequest, String> answers = commitWithoutRefusedWrites();
       return fence.isBuiltIn ? answers : fence.transact(envelope, db -> stored(db, answers));
     } catch (NothingClaimed nothing) {
       return Map.of();
@@ -65,36 +92,84 @@ final class BatchRun<P> {
         "", "", own.operation(), own.action(), own.database(), metadata, own.isCancellable());
   }
 
-  private Map<CallRequest, String> fenced(Connection db, Callbacks callbacks) throws Exception {
-    return TimeLimit.run(
-        db,
-        deadlineNs,
-        () -> {
-          var interruptions = new Interruptions(db);
-          List<Call<P>> calls = claim(db, decode(Routines.withoutCommit(interruptions.watched())));
-          calls.forEach(call -> call.callbacks = callbacks);
-          try (var bound = new ThreadScope(null, true, null).bind()) {
-            runHandler(db, calls);
-            // This covers refusals too. After an unseen deadlock, `trypact_end_all` fails, and
-            // MySQL's shortest lock timeout outlasts the time limit of the coordinator's batches.
-            interruptions.checkSuccess();
-            fence.transactions.flush();
-          }
-          return end(db, calls);
-        });
+  private Map<CallRequest, String> commitWithoutRefusedWrites() throws Exception {
+    try {
+      return commit(batch.calls(), this::runFirst);
+    } catch (DiscardedRun first) {
+      return commit(
+          first.claimed, (db, interruptions, calls) -> rerunAccepted(first, interruptions, calls));
+    }
+  }
+
+  /** Decodes and claims the calls, runs them and stores their answers, in one transaction. */
+  private Map<CallRequest, String> commit(List<CallRequest> requests, Run<P> run) throws Exception {
+    return fence.transactWithCallbacks(
+        envelope,
+        (db, callbacks) ->
+            TimeLimit.run(db, deadlineNs, () -> fenced(db, callbacks, requests, run)));
+  }
+
+  private Map<CallRequest, String> fenced(
+      Connection db, Callbacks callbacks, List<CallRequest> requests, Run<P> run) throws Exception {
+    var interruptions = new Interruptions(db);
+    Connection lent = Routines.withoutCommit(interruptions.watched());
+    List<Call<P>> calls = claim(db, decode(requests, lent));
+    calls.forEach(call -> call.callbacks = callbacks);
+    run.answer(db, interruptions, calls);
+    return end(db, calls);
   }
 
   /**
-   * Throws if a refusal may follow from an error, such as a duplicate key. MySQL would keep the
-   * earlier writes of the refused call, whereas PostgreSQL aborts the transaction.
+   * Throws a {@link DiscardedRun} after a refusal, unless that may follow from the error of another
+   * call, such as a duplicate key in a shared INSERT. Then it fails the batch.
    */
-  private void runHandler(Connection db, List<Call<P>> calls) throws Exception {
-    boolean isChecked = batch.first().is(Operation.TRY) && !Routines.isPostgres(db);
-    long before = isChecked ? rollbacks(db) : 0;
-    route.batch().runAll(calls);
-    boolean hasRefusal = calls.stream().anyMatch(call -> call.refusal != null);
-    if (isChecked && hasRefusal && rollbacks(db) != before) {
+  private void runFirst(Connection db, Interruptions interruptions, List<Call<P>> calls)
+      throws Exception {
+    boolean isTry = batch.first().is(Operation.TRY);
+    // MySQL continues after a failed statement, whereas PostgreSQL aborts the transaction.
+    boolean countsErrors = isTry && !Routines.isPostgres(db);
+    long before = countsErrors ? rollbacks(db) : 0;
+    runHandler(interruptions, calls);
+    if (calls.stream().noneMatch(Call::isRefused)) {
+      return;
+    }
+    if (!isTry) {
+      throw new IllegalStateException("the handler has refused a call that is not a Try");
+    }
+    if (countsErrors && rollbacks(db) != before) {
       throw new SQLException("the handler has refused a call, and a statement has failed");
+    }
+    // This routine fails if the transaction is aborted or has ended. Unlike `trypact_end_all`, it
+    // does not make the run ready for a commit.
+    Routines.call(db, "try_result", calls.get(0).request.forRoutines());
+    throw new DiscardedRun(calls);
+  }
+
+  /** Throws unless all accepted calls succeed again, because the refusals may depend on them. */
+  private void rerunAccepted(DiscardedRun first, Interruptions interruptions, List<Call<P>> calls)
+      throws Exception {
+    if (calls.size() < first.claimed.size()) {
+      throw new IllegalStateException(
+          "a call has expired or was answered elsewhere before the rerun");
+    }
+    calls.forEach(call -> call.refusal = first.refusals.get(call.request));
+    List<Call<P>> accepted = calls.stream().filter(call -> !call.isRefused()).toList();
+    if (!accepted.isEmpty()) {
+      runHandler(interruptions, accepted);
+    }
+    if (accepted.stream().anyMatch(Call::isRefused)) {
+      throw new IllegalStateException(
+          "the handler has refused a call that its first run had accepted");
+    }
+  }
+
+  private void runHandler(Interruptions interruptions, List<Call<P>> calls) throws Exception {
+    try (var bound = new ThreadScope(null, true, null).bind()) {
+      route.batch().runAll(calls);
+      // This covers refusals too. After an unseen deadlock, the next routine fails, and MySQL's
+      // shortest lock timeout outlasts the time limit of the coordinator's batches.
+      interruptions.checkSuccess();
+      fence.transactions.flush();
     }
   }
 
@@ -107,9 +182,9 @@ final class BatchRun<P> {
   }
 
   /** Returns the calls that can share the transaction. */
-  private List<Call<P>> decode(Connection lent) throws IOException {
+  private List<Call<P>> decode(List<CallRequest> requests, Connection lent) throws IOException {
     var calls = new ArrayList<Call<P>>();
-    for (CallRequest request : batch.calls()) {
+    for (CallRequest request : requests) {
       if (!request.isOrdinary() || !envelopeOf(request).equals(envelope)) {
         continue;
       }
@@ -161,14 +236,14 @@ final class BatchRun<P> {
 
   /** Returns the entry for `trypact_end_all`, or null for a success without a result. */
   private ObjectNode outcomeOf(Call<P> call) throws IOException {
-    if (call.isPending || (call.refusal != null && !call.request.is(Operation.TRY))) {
-      throw new IllegalStateException("a call is pending, or is refused although it is no Try");
+    if (call.isPending) {
+      throw new IllegalStateException("a call is pending");
     }
     ObjectNode outcome = Json.MAPPER.createObjectNode();
     for (String name : List.of("xid", "branch_id", "kind", "operation")) {
       outcome.put(name, call.request.text(name));
     }
-    if (call.refusal != null) {
+    if (call.isRefused()) {
       return outcome.put("refused", call.refusal.replace('\0', '?')); // PostgreSQL rejects NUL.
     }
     String result = Objects.requireNonNullElse(Results.encode(call), "null");

@@ -199,17 +199,21 @@ public final class Call<P> {
   }
 
   /**
-   * Refuses this call in a {@link BatchHandler}, which must return the answer. That rolls nothing
-   * back, because the other calls commit. A plain handler throws a {@link Refusal} instead.
+   * Refuses this call in a {@link BatchHandler}, which must return the answer. The call's writes
+   * are rolled back. A plain handler throws a {@link Refusal} instead.
    */
   public Answer refuse(String reason) {
     refusal = Objects.requireNonNull(reason, "reason");
     return new Answer(this);
   }
 
+  boolean isRefused() {
+    return refusal != null;
+  }
+
   /** Throws if the handler has dropped the value of {@link #refuse}, which Java permits. */
   void requireUnrefused() {
-    if (refusal != null) {
+    if (isRefused()) {
       throw new IllegalStateException(
           "a handler has returned a success after call.refuse; return the refusal from a batch"
               + " handler, or throw new Refusal(reason)");

@@ -124,6 +124,7 @@ public final class Shop {
     var shop = new Shop(HttpServer.create(address, 0));
     shop.serveRecipes();
     shop.serveBatches();
+    Carts.serve(shop.server, shop.beans);
     shop.serveIsolation();
     shop.serveAttributes();
     shop.serveDecisions();

@@ -61,6 +61,7 @@ class BatchTest {
   private static final String FAILED = "{'error':'handler_failed'}";
   private static final String REFUSED = "{'refused':'NO'}";
   private static final BatchHandler<String> WRITE = loop(Database::write);
+  private static final BatchHandler<String> REFUSE = loop(call -> call.refuse("NO"));
 
   private final Database database;
 
@@ -84,10 +85,10 @@ class BatchTest {
   }
 
   private static Call.Answer act(Call<String> call) throws SQLException {
+    write(call);
     if (call.payload().equals("refuse")) {
       return call.refuse("NO");
     }
-    write(call);
     switch (call.payload()) {
       case "result" -> call.result("é😀");
       case "expire" -> call.expiresAt(Instant.parse("2100-01-01T00:00:00Z"));
@@ -363,12 +364,12 @@ class BatchTest {
           var savepoint = db.setSavepoint();
           assertThrows(SQLException.class, () -> query(db, insert));
           db.rollback(savepoint);
-          return List.of(calls.get(0).refuse("NO"), write(calls.get(1)));
+          return REFUSE.run(calls);
         };
     BatchHandler<String> throughSpring =
         calls -> {
           assertThrows(DataAccessException.class, () -> jdbc.execute(insert));
-          return List.of(calls.get(0).refuse("NO"), write(calls.get(1)));
+          return REFUSE.run(calls);
         };
     var batch = new Batch("", "");
     try (Connection other = database.connect()) {
@@ -383,20 +384,72 @@ class BatchTest {
   }
 
   @Test
-  void refusalAfterADuplicateKeyKeepsNoWrites() throws Exception {
+  void refusalAfterAFailedStatementOrARollbackIsNotStored() throws Exception {
     var jdbc = new JdbcTemplate(database.pool);
     var batch = new Batch("", "");
     String copy = "INSERT INTO effect VALUES ('" + Database.id() + "', '')";
     jdbc.execute(copy);
+    for (String statement : List.of(copy, "ROLLBACK")) {
+      BatchHandler<String> handler =
+          calls -> {
+            WRITE.run(calls);
+            executeOrIgnore(jdbc, statement);
+            executeOrIgnore(jdbc, "SELECT count(*) FROM effect"); // clears the last error
+            return REFUSE.run(calls);
+          };
+
+      assertEquals(ALONE, batch.send(Batch.serve(spring(database.pool), handler)), statement);
+      assertEquals(NOTHING, batch.states(database));
+    }
+  }
+
+  @Test
+  void rerunFollowsTheCallbacksOfTheFirstRunAndDiscardsItsResults() throws Exception {
+    var seen = new ArrayList<String>();
     BatchHandler<String> handler =
         calls -> {
-          write(calls.get(0));
-          assertThrows(DataAccessException.class, () -> jdbc.execute(copy));
-          return List.of(calls.get(0).refuse("NO"), write(calls.get(1)));
+          Call<String> accepted = calls.get(0);
+          if (seen.isEmpty()) {
+            accepted.result("discarded");
+          }
+          seen.add("run of " + calls.size());
+          accepted.afterTransaction(() -> seen.add(database.state(accepted.xid())));
+          return loop(BatchTest::act).run(calls);
         };
 
-    assertEquals(ALONE, batch.send(Batch.serve(spring(database.pool), handler)));
-    assertEquals(NOTHING, batch.states(database));
+    assertEquals(OK + " " + REFUSED, new Batch("", "refuse").send(serve(handler)));
+    assertEquals(List.of("run of 2", "0 null", "run of 1", "1 TRIED"), seen);
+  }
+
+  @Test
+  void refusalIsNotStoredWhenTheRerunFailsOrRefuses() throws Exception {
+    List<BatchHandler<String>> reruns = List.of(REFUSE, loop(Call::pending), calls -> null);
+    for (var rerun : reruns) {
+      var batch = new Batch("", "refuse");
+      var participant =
+          serve(calls -> (calls.size() == 2 ? loop(BatchTest::act) : rerun).run(calls));
+
+      assertEquals(ALONE, batch.send(participant));
+      assertEquals(NOTHING, batch.states(database));
+    }
+  }
+
+  @Test
+  void refusalIsNotStoredWhenADuplicateOrACancelPrecedesTheRerun() throws Exception {
+    for (var between : Map.of("try", "1 TRIED", "cancel", "0 CANCELLED").entrySet()) {
+      var batch = new Batch("", "refuse");
+      var single = new Batch("").set("xid", batch.xid(0)).set("operation", between.getKey());
+      BatchHandler<String> handler =
+          calls -> {
+            calls
+                .get(0)
+                .afterTransaction(new FutureTask<>(() -> single.sendAlone(serve(WRITE), 0)));
+            return loop(BatchTest::act).run(calls);
+          };
+
+      assertEquals(ALONE, batch.send(serve(handler)));
+      assertEquals(between.getValue() + ", 0 null", batch.states(database));
+    }
   }
 
   @Test
@@ -431,7 +484,8 @@ class BatchTest {
             jdbc.execute(first);
             waiting.add(start(() -> query(other, first)));
             assertThrows(DataAccessException.class, () -> jdbc.execute(second));
-            return List.of(calls.get(0).refuse("NO"), write(calls.get(1)));
+            executeOrIgnore(jdbc, "SELECT count(*) FROM effect"); // clears the last error
+            return REFUSE.run(calls);
           };
 
       assertEquals(ALONE, batch.send(Batch.serve(spring(database.pool), handler)));
@@ -585,10 +639,11 @@ class BatchTest {
       var participant =
           Batch.serve(
               Transactions.jdbc(pool),
-              calls -> List.of(calls.get(0).result(text), calls.get(1).refuse(text + "\0")));
+              loop(
+                  call -> call.payload().isEmpty() ? call.result(text) : call.refuse(text + "\0")));
 
       String[] records =
-          Database.send(participant, new Batch("", "").body()).body().split("\u001e");
+          Database.send(participant, new Batch("", "refuse").body()).body().split("\u001e");
 
       assertEquals(text, Json.MAPPER.readTree(records[1]).path("ok").asText());
       assertEquals(text + "?", Json.MAPPER.readTree(records[2]).path("refused").asText());

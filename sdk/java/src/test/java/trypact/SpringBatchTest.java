@@ -146,17 +146,6 @@ class SpringBatchTest {
     checkSellsTwoTogether(id -> entity(id).take());
   }
 
-  /** Shows the mistake of the README. */
-  @Test
-  void returnedRefusalKeepsAChangedEntityOnlyInABatch() throws Exception {
-    var participant = serve(id -> --entity(id).free > 5);
-
-    assertEquals(REFUSED, batch.sendAlone(participant, 0));
-    assertEquals("2", free());
-    assertEquals(REFUSED + " " + REFUSED, new Batch(id, id).send(participant));
-    assertEquals("0", free());
-  }
-
   @Test
   void jpaSeesAnUpdateInSqlAfterARefresh() throws Exception {
     checkSellsTwoTogether(
@@ -198,7 +187,7 @@ class SpringBatchTest {
   }
 
   @Test
-  void listenersRunAfterTheCommitOfAllCalls() throws Exception {
+  void listenersRunOnceForEachAcceptedCallAfterTheCommit() throws Exception {
     var seen = new ArrayList<String>();
     checkSellsTwoTogether(
         id -> {
@@ -211,7 +200,7 @@ class SpringBatchTest {
               });
           return entity(id).take();
         });
-    assertEquals(List.of("0", "0", "0"), seen);
+    assertEquals(List.of("0", "0"), seen);
   }
 
   @Test
