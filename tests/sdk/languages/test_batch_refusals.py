@@ -8,7 +8,9 @@ and each reason is the number of calls that the handler has received.
 
 import json
 import secrets
+import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
@@ -16,7 +18,8 @@ import pytest
 
 from tests.sdk.languages.recipes import start_recipes
 from tests.support.call_sequences import STOCK, StockAction
-from tests.support.language_services import TOOL_SECONDS_MAX, execute, install_fence
+from tests.support.language_services import TOOL_SECONDS_MAX, Service, execute, install_fence
+from tests.support.repository import ROOT
 from tests.support.routines import body
 from tests.support.waiting import SECONDS_MAX, wait_until
 
@@ -26,14 +29,33 @@ Answers = list[dict[str, Any]]
 Send = Callable[[StockAction, list[str]], Answers]
 
 LAYERS = {
+    "python": ["connection", "session"],
     "go": ["sql", "gorm", "pgx"],
     "java": ["jdbc", "own", "mybatis", "jpa"],
 }
 CUPS, CARTS = 100, 8
 
 
+def start_shop(library: str, server: str, url: str) -> Service:
+    if library == "python":
+        program = (sys.executable, "-m", f"{__package__}.cart_service")
+        return Service(["env", "-C", ROOT, *program], url)
+    return start_recipes(library, server, url)
+
+
 def send_alone(stock: StockAction, calls: list[str]) -> Answers:
     return [stock.post(call) for call in calls]
+
+
+def send_concurrently(stock: StockAction, calls: list[str]) -> Answers:
+    """Let Python form its own batches, and retry a call that has waited too long for a lock."""
+
+    def answer_to(call: str) -> dict[str, Any]:
+        answer = stock.post(call)
+        return {} if "retry" in answer else answer
+
+    with ThreadPoolExecutor(len(calls)) as threads:
+        return list(threads.map(lambda call: wait_until(partial(answer_to, call)), calls))
 
 
 def send_as_batch(stock: StockAction, calls: list[str]) -> Answers:
@@ -74,7 +96,11 @@ def sells_in_batches(stock: StockAction, send: Send, pots: int) -> bool:
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize(
     "library",
-    [pytest.param("go", marks=pytest.mark.go), pytest.param("java", marks=pytest.mark.maven)],
+    [
+        "python",
+        pytest.param("go", marks=pytest.mark.go),
+        pytest.param("java", marks=pytest.mark.maven),
+    ],
 )
 def test_batch_handler_leaves_no_writes_of_a_refused_call(
     library: str, server: str, request: pytest.FixtureRequest
@@ -83,9 +109,10 @@ def test_batch_handler_leaves_no_writes_of_a_refused_call(
     install_fence(url)
     execute(url, STOCK)
     layers = [layer for layer in LAYERS[library] if layer != "pgx" or server == "postgres"]
-    with start_recipes(library, server, url) as shop:
+    send_together = send_concurrently if library == "python" else send_as_batch
+    with start_shop(library, server, url) as shop:
         for layer in layers:
             stock = StockAction(f"{shop.url}/carts/{layer}", "shop.reserve", url)
             sell(stock, send_alone, carts=2, pots=1)
             for pots in (CARTS // 2, 0):
-                wait_until(partial(sells_in_batches, stock, send_as_batch, pots))
+                wait_until(partial(sells_in_batches, stock, send_together, pots))

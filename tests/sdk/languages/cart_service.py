@@ -1,0 +1,85 @@
+"""The batch handlers of test_batch_refusals.py in Python, which that module describes."""
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+from wsgiref.types import WSGIApplication
+
+import sqlalchemy as sa
+import trypact
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
+from trypact import Call, Refuse
+from trypact.fence import SqlAlchemyFence
+from werkzeug.exceptions import NotFound
+from werkzeug.middleware.dispatcher import DispatcherMiddleware
+from werkzeug.serving import make_server
+
+from tests.sdk.languages.values import engine_of
+
+HOLD = sa.text("UPDATE stock SET free = free - 1, held = held + 1 WHERE sku = :sku AND free > 0")
+
+
+@dataclass
+class Cart:
+    skus: list[str]
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Stock(Base):
+    __tablename__ = "stock"
+
+    sku: Mapped[str] = mapped_column(primary_key=True)
+    free: Mapped[int]
+    held: Mapped[int]
+
+
+def update(connection: sa.Connection, sku: str) -> bool:
+    return connection.execute(HOLD, {"sku": sku}).rowcount == 1
+
+
+def change_object(session: Session, sku: str) -> bool:
+    stock = session.get_one(Stock, sku, with_for_update=True)
+    if stock.free == 0:
+        return False
+    stock.free -= 1
+    stock.held += 1
+    return True
+
+
+def serve(fence: SqlAlchemyFence, hold: Callable[[Any, str], bool]) -> WSGIApplication:
+    shop = trypact.Participant("shop", fence=fence)
+
+    @shop.tcc("reserve", request=Cart)
+    class Reserve:
+        @trypact.batch_handler
+        def try_(self, calls: Sequence[Call[Cart]], database: Any) -> list[int | Refuse]:
+            answers: list[int | Refuse] = []
+            for call in calls:
+                is_held = all(hold(database, sku) for sku in call.request.skus)
+                call.request.skus.clear()
+                answers.append(len(calls) if is_held else Refuse(str(len(calls))))
+            return answers
+
+        def confirm(self, call: Call[Cart], database: Any) -> None:
+            raise NotImplementedError
+
+        def cancel(self, call: Call[Cart], database: Any) -> None:
+            raise NotImplementedError
+
+    return shop.wsgi()
+
+
+if __name__ == "__main__":
+    url = os.environ["DATABASE_URL"]
+    routes = {
+        "/carts/connection": serve(SqlAlchemyFence(engine_of(url)), update),
+        "/carts/session": serve(SqlAlchemyFence(sessionmaker(engine_of(url))), change_object),
+    }
+    application = DispatcherMiddleware(NotFound(), routes)
+    server = make_server("127.0.0.1", int(os.environ["PORT"]), application, threaded=True)
+    print("listening on", server.port, flush=True)
+    server.serve_forever()
