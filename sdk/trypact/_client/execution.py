@@ -167,22 +167,30 @@ class Execution:
     async def _commit(self, local: LocalCommit, grant: Grant) -> tuple[Outcome, LocalResult]:
         """Run the function unless the transaction is decided, and return the decided outcome.
 
-        The Try is retried only if it has failed before the function started. Even a Confirm forbids
-        a run, because cleanup may have deleted the fence row of the request that stored the order.
+        An outage is retried until the request timeout: before the function has started, in order to
+        run it, and afterwards only to read its result or store a refusal. Even a Confirm forbids a
+        run, because cleanup may have deleted the fence row of the request that stored the order.
         """
         result = LocalResult()
+        may_run = True
         failures = 0
         while grant.tx.decision is Decision.UNDECIDED:
-            result = await self._in_fence(local, partial(self._run_function, local, grant))
             failures += 1
             wait_s = rpc.backoff(failures, self._rpc.random(), rpc.OUTAGE_BACKOFF_CAP_S)
-            if not result.is_transient or self._rpc.clock() + wait_s >= self._deadline:
+            if may_run:
+                result = await self._in_fence(local, partial(self._run_function, local, grant))
+                may_run = self._may_retry(result, wait_s)
+            if not may_run:
                 if result.answer is None:
                     result = await self._in_fence(local, partial(local.give_up, grant, result))
-                return await self._report(result), result
+                if not self._may_retry(result, wait_s):
+                    return await self._report(result), result
             await self._io.run(_sleep(wait_s))
             grant = await self._request_grant(local)
         return await self._wait(grant.tx), result
+
+    def _may_retry(self, result: LocalResult, wait_s: float) -> bool:
+        return result.is_transient and self._rpc.clock() + wait_s < self._deadline
 
     def _run_function(self, local: LocalCommit, grant: Grant) -> LocalResult:
         # The remaining time is read here, because this call may have waited for a thread.

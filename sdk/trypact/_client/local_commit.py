@@ -32,7 +32,7 @@ class LocalResult(NamedTuple):
     error: Exception | None = None
     # Whether the error is that of the function or its COMMIT, which the caller may want to catch.
     is_callers_error: bool = False
-    # Whether the Try has failed before the function started, and a retry may succeed.
+    # Whether to retry the method that returned this; never for a `run` that started the function.
     is_transient: bool = False
 
 

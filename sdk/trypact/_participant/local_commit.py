@@ -235,10 +235,10 @@ class StoreFunction:
         refusal = _not_committed(f"{_SUBJECT} has failed with {type(failed.error).__name__}")
         try:
             stored = self._try(grant, 0, Work(lambda claims, handle: [refusal]))
-        except Exception:
-            # After a report without an answer, the coordinator's call stores the refusal.
-            return failed
-        return failed._replace(answer=stored.answer, fence_id=stored.fence_id)
+        except Exception as error:
+            # If no retry succeeds, the coordinator's call stores the refusal.
+            return failed._replace(is_transient=isinstance(error, TryTooLate | FenceUnavailable))
+        return failed._replace(answer=stored.answer, fence_id=stored.fence_id, is_transient=False)
 
     def _try(self, grant: Grant, timeout_s: float, work: Work[Any]) -> LocalResult:
         """Return the fence's answer. Raises TryTooLate, and the errors of `Fence.run`."""

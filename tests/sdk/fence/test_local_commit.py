@@ -529,6 +529,32 @@ async def test_order_follows_its_commit_when_the_connection_is_lost(
     assert (orders.xids, world.bank.account) == (["kept"], PAID)
 
 
+@on(["postgresql"])
+async def test_client_finds_its_commit_when_an_outage_follows_the_lost_reply(
+    orders: Orders, world: World
+) -> None:
+    """The coordinator's calls could find it too, but they become stuck within seconds."""
+    rejected_threads: list[int] = []
+    runs = []
+
+    def reject_connection(*arguments: object) -> None:
+        if runs and len(rejected_threads) < 3:
+            rejected_threads.append(threading.get_ident())
+            raise ConnectionRefusedError
+
+    def store(tx: trypact.Outcome, session: Session) -> int:
+        runs.append(threading.get_ident())
+        orders.proxies[0].cut(b"COMMIT", Cut.REPLY)
+        return write(tx, session)
+
+    event.listen(orders.fence.database.engine, "do_connect", reject_connection)
+    await orders.place("x", PAY, store=store)
+
+    (caller,) = runs
+    assert rejected_threads.count(caller) > 1
+    assert (orders.xids, world.bank.account) == (["x"], PAID)
+
+
 @on(["postgresql", "asyncpg", "mysql", "django postgresql"])
 async def test_order_reserves_nothing_while_its_database_is_down(
     orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
