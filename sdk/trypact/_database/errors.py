@@ -24,8 +24,8 @@ _UNAVAILABLE_NUMBERS = frozenset(
     {1040, 1047, 1053, 1158, 1159, 1160, 1161, 1203, 1205, 1317, 1927, 1969, 3024, 3572}
     | {1044, 1045, 1049, 1129, 1130, 1698, *range(2000, 3000)}
 )
-# A write on a standby, or on a server with one of the settings for read-only transactions.
-_READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
+# A write on a standby, or with a setting that makes a server, database or transaction read-only.
+_READ_ONLY = frozenset({"25006", 1290, 1792, 1836, 3989})
 # The server has ended a session that was idle for too long.
 _IDLE_TOO_LONG = frozenset({"25P03", 4031})
 _CANCELLED = frozenset({"57014", 1317})

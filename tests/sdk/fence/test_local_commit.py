@@ -628,7 +628,7 @@ def test_write_check_needs_no_more_round_trips_than_reading_the_fence_id(
     assert 0 < round_trips(store.fence.identity_if_writable) <= round_trips(store.fence.identity)
 
 
-@on(["sqlite", "aiosqlite"])
+@on([name for name in ALL if name not in SERVERS])
 async def test_order_starts_while_another_writer_holds_the_sqlite_lock(
     orders: Orders, world: World
 ) -> None:

@@ -90,6 +90,10 @@ class Backend:
         connection.begin()
         return nullcontext()
 
+    def probing_write(self, send: Send) -> AbstractContextManager[None]:
+        """Surround a read followed by a write of no row, which must not wait for other writers."""
+        return nullcontext()
+
     def await_replication(self, send: Send) -> None:
         """Wait until this server has applied all commits of other servers that accept writes."""
 

@@ -21,7 +21,8 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 from sqlalchemy.util import await_only
 
-from trypact._database.dialects.backend import READ_ONLY, Backend, send
+from trypact._database.dialects.backend import READ_ONLY, Backend, Send, send
+from trypact._database.errors import error_code
 from trypact._database.running_handler import running_transaction
 from trypact._protocol.private_files import create_private
 from trypact.errors import FenceUnavailable
@@ -59,6 +60,19 @@ class Sqlite(Backend):
                 yield
             else:
                 yield from _durable_and_immediate(connection)
+
+    @contextmanager
+    def probing_write(self, send: Send) -> Iterator[None]:
+        # Even an UPDATE of no row needs the write lock. In a transaction that has already read,
+        # SQLite reports another writer at once, and the savepoint begins one with every library.
+        send("SAVEPOINT trypact_probe")
+        try:
+            yield
+        except Exception as error:
+            if not str(error_code(error)).startswith("SQLITE_BUSY"):
+                raise
+        finally:
+            send("RELEASE trypact_probe")
 
     def drops_offsets(self, *, has_types: bool) -> bool:
         return has_types

@@ -9,7 +9,7 @@ from sqlalchemy import MetaData, Table
 from trypact._call import IncomingCall
 from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
 from trypact._database.compiled import table_name
-from trypact._database.errors import ErrorClass, error_code
+from trypact._database.errors import ErrorClass
 from trypact._database.time_limits import (
     LONG_LOCK_WAIT_MS,
     SHORT_LOCK_WAIT_MS,
@@ -148,14 +148,13 @@ class FenceTable(Generic[HandleT]):
         The write changes no row, so it causes no disk flush. The transaction keeps the
         application's isolation level, and therefore needs no more round trips than `identity`.
         """
-        with self.transaction(time_limits(), read_only=True) as transaction:
+        rows: Sequence[Any] = ()
+        with (
+            self.transaction(time_limits(), read_only=True) as transaction,
+            transaction.backend.probing_write(transaction.send),
+        ):
             rows = transaction.execute(self.sql.select_id, key_values(MARKER_XID, "")).rows
-            try:
-                transaction.execute(self.sql.require_primary, {})
-            except Exception as error:
-                # SQLite needs its write lock even for this statement, and another writer has it.
-                if not str(error_code(error)).startswith("SQLITE_BUSY"):
-                    raise
+            transaction.execute(self.sql.require_primary, {})
         return str(rows[0][0]) if rows else ""
 
     def _changed(self, transaction: SqlTransaction, query: InspectQuery) -> tuple[list[Any], str]:
