@@ -534,24 +534,22 @@ async def test_client_finds_its_commit_when_an_outage_follows_the_lost_reply(
     orders: Orders, world: World
 ) -> None:
     """The coordinator's calls could find it too, but they become stuck within seconds."""
-    rejected_threads: list[int] = []
-    runs = []
+    outage = [ConnectionRefusedError() for _ in range(3)]
+    threads_of_runs: list[int] = []
 
     def reject_connection(*arguments: object) -> None:
-        if runs and len(rejected_threads) < 3:
-            rejected_threads.append(threading.get_ident())
-            raise ConnectionRefusedError
+        if outage and threading.get_ident() in threads_of_runs:
+            raise outage.pop()
 
     def store(tx: trypact.Outcome, session: Session) -> int:
-        runs.append(threading.get_ident())
+        threads_of_runs.append(threading.get_ident())
         orders.proxies[0].cut(b"COMMIT", Cut.REPLY)
         return write(tx, session)
 
     event.listen(orders.fence.database.engine, "do_connect", reject_connection)
     await orders.place("x", PAY, store=store)
 
-    (caller,) = runs
-    assert rejected_threads.count(caller) > 1
+    assert (len(threads_of_runs), outage) == (1, [])
     assert (orders.xids, world.bank.account) == (["x"], PAID)
 
 
