@@ -105,7 +105,7 @@ def _pair(text: str) -> tuple[str, str]:
     metavar="CHECK",
     help="A check that may be omitted: probe, refused-payload, decline or restart without that "
     "option; try, confirm or cancel if that handler writes nothing; external-effects; "
-    "lost-updates; open-branches; decimal-places; batch-refusals; batch-results. Can be repeated.",
+    "lost-updates; open-branches; decimal-places; batch-results. Can be repeated.",
 )
 @click.option(
     "--request-timeout",

@@ -14,7 +14,7 @@ from trypact import Call, Kind, Participant, Refuse, RetryLater, batch_handler
 from trypact._call import IncomingCall
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.batches import WRONG_ORDER
+from trypact.testing._conformance_suite.batches import KEEPS_WRITES, WRONG_ORDER
 from trypact.testing._conformance_suite.case_run import ActionUnderTest
 from trypact.testing._conformance_suite.cases import CASES
 from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
@@ -28,6 +28,7 @@ Handler = Callable[[Calls, sa.Connection], object]
 HANDLER_CASES = ("refusals-in-batch", "results-in-batch")
 PASSED = CaseStatus.PASSED
 NOT_CHECKED = CaseStatus.NOT_CHECKED
+NOT_APPLICABLE = CaseStatus.NOT_APPLICABLE
 STOCK = 100_000
 
 
@@ -103,23 +104,12 @@ async def verdicts(
     return [one.message if one.status is CaseStatus.FAILED else one.status for one in results]
 
 
-async def refusals_of_pivot(engine: sa.Engine, handler: Any, **payloads: Any) -> CaseResult:
-    """Return the result of `refusals-in-batch` for a step without a compensation."""
-    fence = SqlAlchemyFence(engine)
-    fence.create_tables()
-    shop = Participant("shop", fence=fence)
-    shop.saga("buy", handler=batch_handler(handler), compensation=False)
-    return (await results_of(shop, engine, "", Kind.SAGA, **payloads))[0]
-
-
 async def results_of(
     shop: Participant,
     engine: sa.Engine,
     front: str,
     kind: Kind,
     *,
-    accepted: Callable[[int], object] = lambda number: number,
-    refused: Callable[[int], object] = lambda number: 100 * STOCK,
     names: Sequence[str] = HANDLER_CASES,
 ) -> Sequence[CaseResult]:
     async def probe() -> object:
@@ -129,8 +119,8 @@ async def results_of(
     subject = ActionUnderTest(
         "shop.buy",
         kind,
-        lambda number: json.dumps(accepted(number)).encode(),
-        refused_payload=lambda number: json.dumps(refused(number)).encode(),
+        lambda number: json.dumps(number).encode(),
+        refused_payload=lambda number: json.dumps(100 * STOCK).encode(),
         probe=probe,
         request_timeout=SECONDS_MAX,
     )
@@ -147,14 +137,14 @@ async def results_of(
     ("handler", "expected"),
     [
         (with_savepoints, [PASSED, PASSED]),
-        (raising, [PASSED, PASSED]),
-        (returning(lambda call: None), [PASSED, CaseStatus.NOT_APPLICABLE]),
-        (returning(lambda call: call.xid), [PASSED, PASSED]),
-        (returning(lambda call: "the same"), [PASSED, NOT_CHECKED]),
-        (only_alone, [NOT_CHECKED, NOT_CHECKED]),
-        (without_savepoints, [NOT_CHECKED, PASSED]),
+        (raising, [NOT_APPLICABLE, PASSED]),
+        (returning(lambda call: None), [NOT_APPLICABLE, NOT_APPLICABLE]),
+        (returning(lambda call: call.xid), [NOT_APPLICABLE, PASSED]),
+        (returning(lambda call: "the same"), [NOT_APPLICABLE, NOT_CHECKED]),
+        (only_alone, [NOT_APPLICABLE, NOT_CHECKED]),
+        (without_savepoints, [PASSED, PASSED]),
         (sorting(with_savepoints, lambda call: call.request), [PASSED, WRONG_ORDER]),
-        (sorting(raising, lambda call: -call.request), [PASSED, WRONG_ORDER]),
+        (sorting(raising, lambda call: -call.request), [NOT_APPLICABLE, WRONG_ORDER]),
     ],
 )
 async def test_cases_fail_only_faulty_handlers_and_pass_only_observed_batches(
@@ -163,50 +153,52 @@ async def test_cases_fail_only_faulty_handlers_and_pass_only_observed_batches(
     assert await verdicts(engine, handler, front, kind) == expected
 
 
-async def test_refusals_case_passes_when_step_has_no_compensation(
-    engine: sa.Engine,
-) -> None:
-    assert (await refusals_of_pivot(engine, with_savepoints)).status is PASSED
+class CommitsRefusals(SqlAlchemyFence):
+    """Commits a run with refusals, as the libraries of 0.6.0 do."""
+
+    def _attempt_batch(self, calls: Sequence[IncomingCall], work: Any) -> Any:
+        return self._attempt(calls, work)
 
 
+@pytest.mark.parametrize("has_cancel", [True, False])
 @pytest.mark.parametrize(
-    ("key", "refused_sku", "status", "message"),
+    ("handler", "message"),
     [
-        (lambda order: order["lines"][0]["sku"], "cup", NOT_CHECKED, "same `lines.0.sku`, so"),
-        (lambda order: "unsorted", "pot", PASSED, ""),
+        (with_savepoints, ""),
+        (without_savepoints, KEEPS_WRITES),
+        (sorting(with_savepoints, lambda call: call.request), WRONG_ORDER),
     ],
+    ids=["savepoints", "kept-writes", "sorted"],
 )
-async def test_refusals_case_passes_only_when_a_sort_by_any_field_would_show(
-    engine: sa.Engine, key: Callable[[Any], Any], refused_sku: str, status: CaseStatus, message: str
+async def test_refusals_case_finds_wrong_rows_when_the_fence_commits_refusals(
+    engine: sa.Engine, has_cancel: bool, handler: Handler, message: str
 ) -> None:
-    def handler(calls: Sequence[Call[dict[str, Any]]], connection: sa.Connection) -> list[object]:
-        orders = sorted((call.request for call in calls), key=key)
-        return [Refuse("too_many") if order["lines"][0]["n"] > 1 else None for order in orders]
+    fence = CommitsRefusals(engine)
+    fence.create_tables()
+    shop = Participant("shop", fence=fence)
+    if has_cancel:
+        shop.saga("buy")(SimpleNamespace(try_=batch_handler(handler), cancel=give_back))
+    else:
+        shop.saga("buy", handler=batch_handler(handler), compensation=False)
 
-    result = await refusals_of_pivot(
-        engine,
-        handler,
-        accepted=lambda number: {"id": number, "lines": [{"sku": "cup", "n": 1}]},
-        refused=lambda number: {"id": number, "lines": [{"sku": refused_sku, "n": 99}]},
-    )
+    (result,) = await results_of(shop, engine, "", Kind.SAGA, names=["refusals-in-batch"])
 
-    assert result.status is status
-    assert message in result.message
+    assert result.message == message
 
 
 async def test_results_case_does_not_fail_generated_or_random_results(engine: sa.Engine) -> None:
     ids = itertools.count()
     coin = random.Random(1)
 
-    assert await verdicts(engine, returning(lambda call: next(ids))) == [PASSED, NOT_CHECKED]
+    assert (await verdicts(engine, returning(lambda call: next(ids))))[1] is NOT_CHECKED
     for _ in range(5):
         assert WRONG_ORDER not in await verdicts(engine, returning(lambda call: coin.choice("ab")))
 
 
-async def test_cases_are_not_checked_over_http_and_omitted_without_batches(
+async def test_cases_do_not_pass_over_http_and_are_omitted_without_batches(
     engine: sa.Engine,
 ) -> None:
-    assert await verdicts(engine, with_savepoints, "http") == [NOT_CHECKED, NOT_CHECKED]
+    assert await verdicts(engine, with_savepoints, "http") == [NOT_APPLICABLE, NOT_CHECKED]
     assert await verdicts(engine, with_savepoints, size=1) == []
 
 

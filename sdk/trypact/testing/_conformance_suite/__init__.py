@@ -67,9 +67,9 @@ async def conformance(
         shared_results: the results of earlier steps by branch id, for `Call.result_of`.
         probe: reads the business state as any comparable value; async, or sync on a thread.
         waive: the checks that may be omitted: "probe", "refused-payload", "restart", "decline",
-            "external-effects", "lost-updates", "open-branches", "decimal-places", "batch-refusals",
-            "batch-results", and "try", "confirm" or "cancel" if that handler writes nothing, which
-            a counter declares itself.
+            "external-effects", "lost-updates", "open-branches", "decimal-places", "batch-results",
+            and "try", "confirm" or "cancel" if that handler writes nothing, which a counter
+            declares itself.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
 
     Raises NotConformant, whose message is the report, if a case fails or if it is not checked

@@ -8,8 +8,7 @@ any order.
 
 # ruff: noqa: D401 - the docstring of a case is its description for the report
 
-import json
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
@@ -30,13 +29,14 @@ from trypact.testing._conformance_suite.lost_updates import succeed_in_turn
 ATTEMPTS_MAX = 3
 # Results must be exchanged this many times in a row, because random results could be so by chance.
 EXCHANGES_MIN = 10
-# The position of the accepted call, and the size of its batch. Sorting, reversing or rotating the
-# results moves at least one of the two.
-_MIXED_BATCHES = ((0, 3), (1, 4))
+# The positions of the accepted calls, and the size of their batch. A refused delivery leaves no
+# fence row, so only two accepted deliveries can show a shared commit.
+_BATCHES_WITH_REFUSALS = (((), 2), ((0,), 3), ((1,), 4), ((0, 1), 3))
 
 KEEPS_WRITES = (
-    "The batch handler has kept the writes of a call that it refused. A returned refusal rolls "
-    "nothing back, so check before you write, or put the writes of each call behind a savepoint."
+    "A batch has committed the writes of a refused call. Upgrade the participant's library, which "
+    "rolls them back since 0.7.0. A fence of your own must never commit a handler run that has "
+    "refused a call; see docs/reference/http.md#refusals-in-a-batch."
 )
 WRONG_ORDER = (
     "A call in a batch has got the answer of another call. A batch handler must return one result "
@@ -47,11 +47,6 @@ NO_BATCH_OVER_HTTP = (
     "`trypact.testing.conformance`"
 )
 _NO_BATCH = "no batch was observed; supply a payload that the action accepts twice in one batch"
-_TOO_SLOW = (
-    "each batch with a refusal was so slow that its calls ran alone; run the suite on an idle "
-    "machine near the database"
-)
-_REFUSALS = "batch-refusals"
 _RESULTS = "batch-results"
 
 
@@ -72,11 +67,9 @@ def can_send_batch(case: CaseRun) -> bool:
 
 
 class _Sender:
-    """Sends the Tries or the deliveries of a case. Raises NotChecked if they can form no batch."""
+    """Sends the Tries or the deliveries of a case."""
 
-    def __init__(self, case: CaseRun, waiver: str) -> None:
-        if not can_send_batch(case):
-            raise NotChecked(NO_BATCH_OVER_HTTP, waiver)
+    def __init__(self, case: CaseRun) -> None:
         self._case = case
         self.operation = _first_operation(case.subject.kind)
 
@@ -170,117 +163,79 @@ async def _undone_afterwards(
 
 
 async def refusals_in_batch(case: CaseRun) -> None:
-    """A batch handler refuses the right calls among different keys, and drops their writes."""
+    """A refused call in a batch leaves no writes.
+
+    The current libraries guarantee that, but those of 0.6.0 and a hand-written fence may not. The
+    case demands nothing of a handler, so it needs no waiver when it cannot observe such a batch.
+    """
     if case.subject.refused_payload is None:
         if _first_operation(case.subject.kind) is Operation.DELIVER:
             raise NotApplicable("the delivery has no refused payload")
         raise NotChecked("supply a payload that the action refuses", "refused-payload")
-    sender = _Sender(case, _REFUSALS)
-    if not await _is_restored_alone(case, sender, None, 1):
-        raise NotChecked("supply a probe that a lone refused call does not change", _REFUSALS)
+    if not can_send_batch(case):
+        raise NotApplicable(NO_BATCH_OVER_HTTP)
+    sender = _Sender(case)
+    if not await _is_restored_alone(case, sender, [], 1):
+        raise NotApplicable("supply a probe that a lone refused call does not change")
     # Nothing undoes an accepted delivery, or a step without a compensation.
-    is_undone = await _is_restored_alone(case, sender, 0, 2) and sender.operation is Operation.TRY
-    batches = [await _send_refused(case, sender, None, 2, leaves_nothing=True)]
-    batches += [
-        await _send_refused(case, sender, accepted_at, size, leaves_nothing=is_undone)
-        for accepted_at, size in _MIXED_BATCHES
-    ]
-    if any(batch.has_shared_commit for batch in batches):
-        _require_different_keys(case)
-    elif all(batch.was_too_slow for batch in batches):
-        raise NotChecked(_TOO_SLOW, _REFUSALS)
-    else:
-        # A raised refusal rolls its batch back, so only accepted calls can show that batches form.
-        await _require_shared_commit(case, sender)
-    case.require_visible(sender.operation)
+    is_undone = await _is_restored_alone(case, sender, [0], 2) and sender.operation is Operation.TRY
+    for _ in range(ATTEMPTS_MAX):
+        batches = [
+            await _send_refused(case, sender, accepted_at, size, is_undone=is_undone)
+            for accepted_at, size in _BATCHES_WITH_REFUSALS
+        ]
+        if any(batch.has_shared_commit for batch in batches):
+            case.require_visible(sender.operation)
+            return
+    raise NotApplicable("the calls of each batch with a refusal ran individually")
 
 
 async def _is_restored_alone(
-    case: CaseRun, sender: _Sender, accepted_at: int | None, size: int
+    case: CaseRun, sender: _Sender, accepted_at: Sequence[int], size: int
 ) -> bool:
-    """Whether lone calls leave the probe unchanged. Raises NotChecked for unexpected answers."""
+    """Whether lone calls leave the probe unchanged. Raises NotApplicable for unexpected answers."""
     before = await case.business_state()
     answers = await sender.alone(_branches(case, accepted_at, size))
     if not _are_expected(answers, accepted_at):
-        raise NotChecked(
+        raise NotApplicable(
             "supply a payload that the handler accepts, and a valid payload that it refuses "
-            "both before and after that call",
-            _REFUSALS,
+            "both before and after that call"
         )
     return bool(await case.business_state() == before)
 
 
 async def _send_refused(
-    case: CaseRun, sender: _Sender, accepted_at: int | None, size: int, *, leaves_nothing: bool
+    case: CaseRun, sender: _Sender, accepted_at: Sequence[int], size: int, *, is_undone: bool
 ) -> Batch:
-    """Check a batch whose calls must all be refused, except for the call at `accepted_at`."""
-    for attempt in range(1, ATTEMPTS_MAX + 1):
-        case.trace.clear()
-        before = await case.business_state()
-        batch = await sender.together(_branches(case, accepted_at, size))
-        for position, answer in enumerate(batch.answers):
-            if isinstance(answer, Ok | Pending) and position != accepted_at:
-                raise Failed(WRONG_ORDER)
-        if _are_expected(batch.answers, accepted_at):
-            if leaves_nothing:
-                await case.expect_state(before, KEEPS_WRITES)
-            if not batch.was_too_slow or attempt == ATTEMPTS_MAX:
-                return batch
-    raise NotChecked(
-        "the calls of a batch were postponed, unanswered or all refused; supply a payload that "
-        "the handler accepts beside the refused payload",
-        _REFUSALS,
-    )
+    """Check a batch in which only the calls at `accepted_at` may succeed.
+
+    These may be refused too, because they can see the writes of an earlier refused call.
+    """
+    case.trace.clear()
+    before = await case.business_state()
+    batch = await sender.together(_branches(case, accepted_at, size))
+    for position, answer in enumerate(batch.answers):
+        if isinstance(answer, Ok | Pending) and position not in accepted_at:
+            raise Failed(WRONG_ORDER)
+    # Two accepted calls could also change the state by a lost update, which another case reports.
+    if not accepted_at or (is_undone and len(accepted_at) == 1):
+        await case.expect_state(before, KEEPS_WRITES)
+    return batch
 
 
-async def _require_shared_commit(case: CaseRun, sender: _Sender) -> None:
-    for _ in range(ATTEMPTS_MAX):
-        if (await sender.together([case.branch(), case.branch()])).has_shared_commit:
-            return
-    raise NotChecked(_NO_BATCH, _REFUSALS)
-
-
-def _require_different_keys(case: CaseRun) -> None:
-    """Raise NotChecked unless both payloads differ in each field, as any may be a sort's key."""
-    try:
-        accepted, refused = (list(_fields(json.loads(b.payload))) for b in _branches(case, 0, 2))
-    except ValueError:
-        raise NotChecked(
-            "the payloads are not JSON, so their keys are unknown; give them different values in "
-            "each field by which the handler sorts, and waive this check",
-            _REFUSALS,
-        ) from None
-    if equal := [f"`{path}`" for path, value in accepted if (path, value) in refused]:
-        raise NotChecked(
-            f"both payloads have the same {', '.join(equal)}, so results in sorted order would go "
-            "unnoticed; give the refused payload other values there, or waive this check if the "
-            "handler does not sort or group its calls by them",
-            _REFUSALS,
-        )
-
-
-def _fields(value: object, *path: str) -> Iterator[tuple[str, object]]:
-    """Yield each scalar of a JSON value with its path, such as "lines.0.sku"."""
-    if isinstance(value, dict | list):
-        for name, part in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _fields(part, *path, str(name))
-    else:
-        yield ".".join(path), value
-
-
-def _branches(case: CaseRun, accepted_at: int | None, size: int) -> list[Branch]:
-    """Return new branches. The accepted one is the newest, so a sort by xid or number moves it."""
+def _branches(case: CaseRun, accepted_at: Sequence[int], size: int) -> list[Branch]:
+    """Return new branches. Accepted branches are the newest, so that a sort by xid moves them."""
     branches = [case.branch("refused", case.subject.refused_payload) for _ in range(size)]
-    if accepted_at is not None:
-        branches[accepted_at] = case.branch("accepted")
+    for position in accepted_at:
+        branches[position] = case.branch("accepted")
     return branches
 
 
-def _are_expected(answers: Sequence[Answer], accepted_at: int | None) -> bool:
+def _are_expected(answers: Sequence[Answer], accepted_at: Sequence[int]) -> bool:
     # An invalid payload fails without reaching the handler.
     return all(
         isinstance(answer, Ok | Pending)
-        if position == accepted_at
+        if position in accepted_at
         else isinstance(answer, Refused) and not answer.failed
         for position, answer in enumerate(answers)
     )
@@ -298,6 +253,8 @@ async def results_in_batch(case: CaseRun) -> None:
         await succeed_in_turn(case, Operation.CANCEL, [branch])
     if isinstance(answer, Ok) and not answer.result:
         raise NotApplicable("the handler returns no result")
+    if not can_send_batch(case):
+        raise NotChecked(NO_BATCH_OVER_HTTP, _RESULTS)
     pair = _Pair(case)
     try:
         exchanges = 0
@@ -317,7 +274,7 @@ class _Pair:
 
     def __init__(self, case: CaseRun) -> None:
         self._case = case
-        self._sender = _Sender(case, _RESULTS)
+        self._sender = _Sender(case)
         self._payloads = [case.branch().payload for _ in range(2)]
 
     async def is_exchanged(self) -> bool:

@@ -53,8 +53,6 @@ RETRY_DELAY_S_MAX = 1.0
 REFUSAL_ATTEMPTS = 3
 # A slow commit lasts as long as this many measured calls.
 CALLS_PER_SLOW_COMMIT = 4
-# After this time, Go rolls back a batch with a refusal, which may hide a lock timeout.
-_SLOW_BATCH_S = 0.09
 # The failures with which a participant can report an error of its fence after the handler.
 _ROLLED_BACK = (Failure.PARTICIPANT_ERROR, Failure.HANDLER_FAILED, Failure.DATABASE_UNAVAILABLE)
 _NOT_IDEMPOTENT = "The handler repeated its external effect. Use `effect.key` or `effect.state`."
@@ -176,8 +174,6 @@ class Batch(NamedTuple):
     answers: list[Answer]
     # Whether there is evidence that one local transaction has run several of the calls.
     has_shared_commit: bool
-    # Whether a library may have rolled the batch back only because of its duration.
-    was_too_slow: bool = False
 
 
 class CaseRun:
@@ -260,19 +256,15 @@ class CaseRun:
             return answer
 
         received: Sequence[Answer | None]
-        was_too_slow = False
         if isinstance(self.target, BatchTarget):
-            sent_at = asyncio.get_running_loop().time()
             received = await self.target.call_batch(operation, bodies)
-            duration_s = asyncio.get_running_loop().time() - sent_at
             has_shared_commit = sum(answer is not None for answer in received) > 1
-            was_too_slow = duration_s >= _SLOW_BATCH_S and not has_shared_commit
         else:
             received = await cast("StreamTarget", self.target).call_together(operation, bodies)
             times = [row.changed_at for row in (await self.inspect(*branches)).rows]
             has_shared_commit = len(set(times)) < len(times)
         answers = await asyncio.gather(*map(complete, branches, received))
-        return Batch(answers, has_shared_commit, was_too_slow)
+        return Batch(answers, has_shared_commit)
 
     def _body(
         self, operation: Operation, branch: Branch, attempt: int, not_after_us: int | None

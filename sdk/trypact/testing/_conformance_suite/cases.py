@@ -70,8 +70,9 @@ WAIVERS = (
     "lost-updates",
     "open-branches",
     "decimal-places",
-    "batch-refusals",
     "batch-results",
+    # No case needs this waiver, but tests that were written for 0.6.0 pass it.
+    "batch-refusals",
 )
 
 ResultT = TypeVar("ResultT")
