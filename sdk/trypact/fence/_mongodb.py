@@ -173,7 +173,10 @@ class _Fence(Fence[SessionT]):
             self._sleep(min(random.random() * _PAUSE_MAX_S, remaining_s))  # noqa: S311
 
     def _retry(
-        self, attempt: Callable[[], ResultT], on_lock_wait: Callable[[], None] = lambda: None
+        self,
+        attempt: Callable[[], ResultT],
+        on_lock_wait: Callable[[], None] = lambda: None,
+        may_retry: Callable[[], bool] = lambda: True,
     ) -> ResultT:
         """Leave write conflicts to `_after_conflicts`, which limits their total time."""
 
@@ -185,7 +188,7 @@ class _Fence(Fence[SessionT]):
                     raise FenceUnavailable(driver_message(error)) from error
                 raise
 
-        return super()._retry(attempt_once, on_lock_wait)
+        return super()._retry(attempt_once, on_lock_wait, may_retry)
 
 
 class MongoFence(_Fence[ClientSession]):
