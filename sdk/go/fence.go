@@ -20,6 +20,9 @@ var (
 	errSwallowed = errors.New("the function Transactions must call work, and return its error after a rollback")
 	errNoCommit  = errors.New("the function Transactions has returned nil without a commit; " +
 		"commit after work, and return the error of the commit")
+	errAutocommit = errors.New("the function Transactions must use a connection with autocommit off, " +
+		"or MySQL would commit the statements that follow a deadlock; build it on SQLTransactions, " +
+		"or add autocommit=0 to the DSN of a pool that only the participant uses")
 )
 
 // call returns the text that a routine of the fence returns, or "" for NULL.
@@ -87,6 +90,35 @@ func (c Conn) unbroken(ctx context.Context, work func() error) error {
 	return nil
 }
 
+// checkBegun fails unless a transaction is open.
+func (c Conn) checkBegun(ctx context.Context) error {
+	err := c.unbroken(ctx, func() error { return nil })
+	if err == nil && c.dialect == MySQL && !c.isBuiltIn {
+		// Without autocommit, MySQL accepts a savepoint even if no transaction has begun.
+		if err = c.exec(ctx, "CALL _trypact_require_transaction(FALSE)"); isMissing(err) {
+			return fmt.Errorf("%w: %w", errRoutines, err)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("the function Transactions must begin a transaction, "+
+			"and pass its method to ConnOf, not the pool's: %w", err)
+	}
+	return nil
+}
+
+// checkAutocommit fails if a statement could commit without the fence row. On MySQL, a deadlock ends
+// the transaction, but neither the handler's other goroutines nor a handler that ignores the error.
+func (c Conn) checkAutocommit(ctx context.Context) error {
+	if c.dialect != MySQL || c.isBuiltIn {
+		return nil
+	}
+	autocommit, err := c.query(ctx, "SELECT IF(@@autocommit, 'on', 'off')")
+	if err == nil && autocommit != "off" {
+		return errAutocommit
+	}
+	return err
+}
+
 // fence runs the application's transactions in one database, and checks that they keep their
 // contract. All participants of that database share it.
 type fence[Tx any] struct {
@@ -110,7 +142,10 @@ func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) 
 	var failure error
 	err := f.transactions(ctx, call, func(tx Tx, conn Conn) error {
 		hasBegun = true
-		if failure = recovering(work, tx, conn); failure != nil {
+		if failure = conn.checkAutocommit(ctx); failure == nil {
+			failure = recovering(work, tx, conn)
+		}
+		if failure != nil {
 			failure = fmt.Errorf("%w", failure) // errors.Is needs a comparable value
 			if conn.dialect == MySQL {
 				_ = conn.exec(context.WithoutCancel(ctx), restoreLockWait) // fails if the connection is gone
@@ -177,9 +212,8 @@ func (f *fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
 		return nil
 	}
 	err := f.transact(ctx, call, func(_ Tx, conn Conn) error {
-		if err := conn.unbroken(ctx, func() error { return nil }); err != nil {
-			return fmt.Errorf("the function Transactions must begin a transaction, "+
-				"and pass its method to ConnOf, not the pool's: %w", err)
+		if err := conn.checkBegun(ctx); err != nil {
+			return err
 		}
 		return errProbe
 	})

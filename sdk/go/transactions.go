@@ -10,6 +10,7 @@ import (
 
 // Transactions runs work in a new local transaction, of which handlers receive a Tx. If work fails,
 // it rolls back and returns that error. Otherwise it commits, and returns the error of the commit.
+// On MySQL, its connection must have autocommit off, as with [SQLTransactions].
 type Transactions[Tx any] func(ctx context.Context, call Envelope, work Work[Tx]) error
 
 // Work runs a handler with tx, and the fence's queries on conn. Both must be the same transaction.
@@ -31,8 +32,9 @@ const (
 
 // Conn sends the fence's queries through an open transaction.
 type Conn struct {
-	dialect  Dialect
-	queryRow func(ctx context.Context, query string, args ...any) row
+	dialect   Dialect
+	queryRow  func(ctx context.Context, query string, args ...any) row
+	isBuiltIn bool // SQLTransactions has begun the transaction
 }
 
 type row interface{ Scan(...any) error }
@@ -48,7 +50,7 @@ func (c Conn) query(ctx context.Context, query string, args ...any) (string, err
 func ConnOf[Row interface{ Scan(...any) error }](
 	dialect Dialect, queryRow func(context.Context, string, ...any) Row,
 ) Conn {
-	return Conn{dialect, func(ctx context.Context, query string, args ...any) row {
+	return Conn{dialect: dialect, queryRow: func(ctx context.Context, query string, args ...any) row {
 		return queryRow(ctx, query, args...)
 	}}
 }
@@ -62,8 +64,7 @@ func SQLTransactions(db *sql.DB, dialect Dialect) Transactions[*sql.Tx] {
 		}
 		defer conn.Close()
 		if dialect == MySQL {
-			// A deadlock ends the transaction. If a handler ignores that error, autocommit would
-			// make its next statements permanent without the fence row.
+			// See Conn.checkAutocommit.
 			_, err = conn.ExecContext(ctx, "SET @trypact_autocommit = @@autocommit, autocommit = 0")
 			if err != nil {
 				discard(conn)
@@ -78,7 +79,9 @@ func SQLTransactions(db *sql.DB, dialect Dialect) Transactions[*sql.Tx] {
 			return err
 		}
 		defer tx.Rollback() // for runtime.Goexit
-		if err := work(tx, ConnOf(dialect, tx.QueryRowContext)); err != nil {
+		fenceConn := ConnOf(dialect, tx.QueryRowContext)
+		fenceConn.isBuiltIn = true
+		if err := work(tx, fenceConn); err != nil {
 			if failure := tx.Rollback(); failure != nil && !errors.Is(failure, sql.ErrTxDone) {
 				discard(conn)
 				return failure

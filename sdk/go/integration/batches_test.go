@@ -399,6 +399,9 @@ func TestBatchOfATenantHasEqualMetadataAndEvidenceOfItsCommit(t *testing.T) {
 		var tenants trypact.Databases[*sql.Tx]
 		var seen trypact.Envelope
 		end := (*sql.Tx).Commit
+		if b.dialect == trypact.MySQL {
+			must(b.db.Exec("SET autocommit = 0"))
+		}
 		tenants.Set("acme", func(_ context.Context, c trypact.Envelope, work trypact.Work[*sql.Tx]) error {
 			seen = c
 			tx := must(b.db.Begin())

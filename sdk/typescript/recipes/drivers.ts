@@ -4,7 +4,7 @@ import mysql from "mysql2/promise";
 import pg from "pg";
 import { Participant } from "trypact";
 
-import { isPostgres, serve, url } from "./stock.js";
+import { isPostgres, serve, update, url } from "./stock.js";
 
 // "wrapped" is wrong: an ORM around the lent connection sends its own BEGIN and COMMIT.
 if (isPostgres) {
@@ -13,6 +13,12 @@ if (isPostgres) {
   serve("wrapped", shop, { raw: (db, sql) => onPostgres(db).transaction((tx) => tx.execute(sql)) });
 } else {
   const shop = new Participant(mysql.createPool(url));
-  serve("driver", shop, { raw: (db, sql) => db.query(sql) });
+  serve("driver", shop, {
+    raw: (db, sql) => db.query(sql),
+    async derive(db, change) {
+      const statement = await db.prepare(update(change));
+      return [() => statement.execute([])];
+    },
+  });
   serve("wrapped", shop, { raw: (db, sql) => onMySql(db).transaction((tx) => tx.execute(sql)) });
 }

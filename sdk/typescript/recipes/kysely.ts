@@ -2,31 +2,43 @@ import { Kysely, MysqlDialect, PostgresDialect, sql } from "kysely";
 import { createPool } from "mysql2";
 import { Participant } from "trypact";
 
-import { type Change, isPostgres, postgresPool, serve, url } from "./stock.js";
+import { type Change, isPostgres, mysqlPool, postgresPool, serve, url } from "./stock.js";
 
 const db = new Kysely<{ stock: Change }>({
   dialect: isPostgres
     ? new PostgresDialect({ pool: postgresPool() })
-    : new MysqlDialect({ pool: createPool(url) }),
+    : new MysqlDialect({ pool: mysqlPool() }),
 });
+const application: typeof db = isPostgres
+  ? db
+  : new Kysely({ dialect: new MysqlDialect({ pool: createPool(url) }) });
 const raw = (tx: typeof db, text: string) => sql.raw(text).execute(tx);
-const move = (tx: typeof db, { sku, free, held }: Change) =>
+const updateOf = (tx: typeof db, { sku, free, held }: Change) =>
   tx
     .updateTable("stock")
     .set((row) => ({
       free: row(tx.fn.coalesce("free", sql.lit(0)), "+", free),
       held: row("held", "+", held),
     }))
-    .where("sku", "=", sku)
-    .execute();
+    .where("sku", "=", sku);
+const move = (tx: typeof db, change: Change) => updateOf(tx, change).execute();
+async function derive(tx: typeof db, change: Change) {
+  const builder = updateOf(tx, change).where(
+    "sku",
+    "in",
+    tx.selectNoFrom(sql.val(change.sku).as("sku")),
+  );
+  const plain = tx.withoutPlugins();
+  return [() => builder.execute(), () => plain.executeQuery(builder.compile())];
+}
 
 {
   const shop = new Participant({
     run: (work) => db.transaction().execute(work),
     query: (tx, ...statement) => sql(...statement).execute(tx),
   });
-  serve("kysely", shop, { raw, move });
-  serve("kysely_global", shop, { raw: (_, text) => raw(db, text) });
+  serve("kysely", shop, { raw, move, derive });
+  serve("kysely_global", shop, { raw: (_, text) => raw(application, text) });
 }
 
 const shop = new Participant({
@@ -42,6 +54,7 @@ const shop = new Participant({
 serve("kysely_savepoints", shop, {
   raw,
   move,
+  derive,
   async nest(tx, work) {
     const inner = await tx.savepoint("nested").execute();
     await work(tx).catch(async (error) => {

@@ -6,11 +6,15 @@ import { PrismaClient as MySqlClient } from "./generated/mysql/client.js";
 import { PrismaClient } from "./generated/postgresql/client.js";
 import { isPostgres, serve, url } from "./stock.js";
 
-function onMySql() {
+function onMySql(url: string) {
   const adapter = new PrismaMariaDb(url, { useTextProtocol: true });
   return new MySqlClient({ adapter }) as unknown as PrismaClient;
 }
-const prisma = isPostgres ? new PrismaClient({ adapter: new PrismaPg(url) }) : onMySql();
+const participantUrl = `${url}?sessionVariables={"autocommit":0}`;
+const prisma = isPostgres
+  ? new PrismaClient({ adapter: new PrismaPg(url) })
+  : onMySql(participantUrl);
+const application = isPostgres ? prisma : onMySql(url);
 
 const shop = new Participant({
   run: (work) => prisma.$transaction(work, { maxWait: 30_000, timeout: 60_000 }),
@@ -24,8 +28,13 @@ serve("prisma", shop, {
       data: { free: { increment: free }, held: { increment: held } },
     }),
   nest: (tx, work) => tx.$transaction(work),
+  async derive({ stock }, { sku, free, held }) {
+    const data = { free: { increment: free }, held: { increment: held } };
+    const lazy = stock.updateMany({ where: { sku }, data });
+    return [() => lazy, () => stock.update({ where: { sku }, data })];
+  },
 });
-serve("prisma_global", shop, { raw: (_, sql) => prisma.$executeRawUnsafe(sql) });
+serve("prisma_global", shop, { raw: (_, sql) => application.$executeRawUnsafe(sql) });
 
 const hasty = new Participant({
   run: (work) => prisma.$transaction(work, { timeout: 300 }),

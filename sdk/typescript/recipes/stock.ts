@@ -1,5 +1,6 @@
 // The actions that tests/sdk/languages/test_typescript_recipes.py calls.
 
+import { createPool } from "mysql2";
 import mysql from "mysql2/promise";
 import pg from "pg";
 import { type Call, type Participant, PENDING, Refuse } from "trypact";
@@ -16,6 +17,13 @@ export function postgresPool() {
     .on("connect", (client) => client.on("error", ignore));
 }
 
+/** Returns a pool for a participant with Drizzle or Kysely. */
+export function mysqlPool() {
+  const pool = createPool(url);
+  pool.on("connection", (connection) => connection.query("SET autocommit = 0"));
+  return pool;
+}
+
 export type Change = { sku: string; free: number; held: number };
 type Order = { sku: string; n: number; then: string; needs?: string };
 
@@ -24,7 +32,11 @@ interface DataLayer<C> {
   raw(tx: C, sql: string): PromiseLike<unknown>;
   move?(tx: C, change: Change): PromiseLike<unknown>;
   nest?(tx: C, work: (inner: C) => Promise<unknown>): Promise<unknown>;
+  /** Returns functions that write through objects which are derived from the transaction now. */
+  derive?(tx: C, change: Change): Promise<Write[]>;
 }
+
+type Write = () => PromiseLike<unknown>;
 
 export function update({ sku, free, held }: Change): string {
   return `UPDATE stock SET free = free + ${free}, held = held + ${held} WHERE sku = '${sku}'`;
@@ -43,7 +55,6 @@ export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<No
       .nest(tx, (inner) => write(inner, change).then(() => Promise.reject(undone)))
       .catch((error) => error === undone || Promise.reject(error));
   };
-  let kept: C;
   const step =
     (free: number, held: number) =>
     async (
@@ -64,8 +75,6 @@ export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<No
       else if (then === "raise") throw new Error("late");
       else if (then === "deadlock") await deadlock(sku, lock);
       else if (then === "retry deadlock") await deadlock(sku, lock).catch(() => write(tx, change));
-      else if (then === "keep") await layer.nest?.(tx, async (inner) => void (kept = inner));
-      else if (then === "use kept") await raw(kept, update(change));
       else if (then === "outlast") while (await raw(tx, "SELECT 1").catch(ignore));
       else if (then.startsWith("ignore ")) await raw(tx, then.slice(7)).catch(ignore);
       else if (then) await raw(tx, then);
@@ -76,7 +85,48 @@ export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<No
       shop.complete({ ...call, xid: call.payload.sku }, "completed", (tx) => step(-1, 1)(tx, call)),
     cancel: async () => {},
   });
+  serveBasket(name, shop, layer);
   listeners.set(name, shop.listener);
+}
+
+/** Serves NAME.basket, whose Try writes concurrently in each way that the data layer has. */
+function serveBasket<C>(name: string, shop: Participant<C>, layer: DataLayer<C>) {
+  // The work that earlier handlers have left behind.
+  const leftovers: Write[] = [];
+  const start = async (write: Write) => write();
+  const repeat = async (write: Write) => {
+    for (let count = 0; count < 30; count++) await write();
+  };
+  async function take(tx: C, { payload: { sku, then, needs } }: Call<Order>) {
+    if (then === "resume") return void (await Promise.allSettled(leftovers.splice(0).map(start)));
+    const change = { sku, free: -1, held: 1 };
+    const writesOf = async (db: C) => [
+      () => layer.raw(db, update(change)),
+      ...((await layer.derive?.(db, change)) ?? []),
+    ];
+    const writes = await writesOf(tx);
+    if (needs) {
+      await Promise.all([() => layer.raw(tx, needs), ...writes].map(start));
+      return writes.length;
+    }
+    if (then === "forget await") return writes.map((write) => start(write).catch(ignore)).length;
+    leftovers.push(...(await writesOf(tx)));
+    if (then.startsWith("nest")) {
+      await new Promise((entered) => {
+        const nested = layer.nest!(tx, async (inner) => {
+          await layer.raw(inner, update(change));
+          leftovers.push(...(await writesOf(inner)), () => nested);
+          await new Promise((resume) => entered(leftovers.push(async () => resume(null))));
+        }).catch(ignore);
+      });
+    }
+    if (then.endsWith("return")) return;
+    const running = Promise.allSettled(writes.map(repeat));
+    leftovers.push(() => running);
+    await layer.raw(tx, "SELECT 1");
+    throw then.endsWith("refuse") ? new Refuse("SOLD_OUT") : new Error("late");
+  }
+  shop.tcc(`${name}.basket`, { try: take, confirm: async () => {}, cancel: async () => {} });
 }
 
 /** Logs the committed row from another connection, and fails if a transaction still locks it. */

@@ -1,7 +1,7 @@
 import { Participant, type Transactions } from "trypact";
 import { DataSource, type EntityManager, EntitySchema } from "typeorm";
 
-import { type Change, ignore, isPostgres, serve, url } from "./stock.js";
+import { type Change, ignore, isPostgres, serve, update, url } from "./stock.js";
 
 const Stock = new EntitySchema<Change>({
   name: "stock",
@@ -24,8 +24,31 @@ serve("typeorm", shop, {
     await manager.save(Stock, { sku, free: row.free + free, held: row.held + held });
   },
   nest: (manager, work) => manager.transaction(work),
+  async derive(manager, change) {
+    const { sku, free, held } = change;
+    const values = { free: () => `free + ${free}`, held: () => `held + ${held}` };
+    const repository = manager.getRepository(Stock);
+    const builder = repository.createQueryBuilder().update().set(values).where({ sku });
+    const runner = manager.queryRunner!;
+    return [
+      () => repository.update({ sku }, values),
+      () => builder.execute(),
+      () => runner.query(update(change)),
+    ];
+  },
 });
 serve("typeorm_global", shop, { raw: (_, sql) => source.query(sql) });
+
+// A subscriber that fails before the commit must still prevent it.
+source.subscribers.push({
+  async beforeTransactionCommit({ queryRunner }) {
+    if (queryRunner.data.beforeCommit) await queryRunner.query(queryRunner.data.beforeCommit);
+  },
+});
+serve("typeorm_subscriber", shop, {
+  move: (manager, change) => manager.query(update(change)),
+  raw: async (manager, sql) => (manager.queryRunner!.data.beforeCommit = sql),
+});
 
 // Mostly mistakes. Those with `as never` compile only in JavaScript.
 const variants: Record<string, Partial<Transactions<EntityManager>>> = {

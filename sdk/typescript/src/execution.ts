@@ -6,8 +6,7 @@ import { checkResultSize, Expiring, PENDING, Refuse, rejectFalse } from "./answe
 import { ResultTooLarge, RetryLater, valueOf } from "./answers.js";
 import type { CallRequest, Key, LockWait } from "./call.js";
 import { Callbacks } from "./callbacks.js";
-import { type Fence, isLockTimeout, lend, ROUTINES_VERSION, type Session } from "./fence.js";
-import { TemporaryFailure, TransactionEnded } from "./fence.js";
+import { type Fence, isLockTimeout, ROUTINES_VERSION, type Session } from "./fence.js";
 import { DOUBTFUL_RUNS_MAX, DoubtfulAnswer } from "./interruptions.js";
 import { type HandlerRun, Interruptions, prepareRun } from "./interruptions.js";
 import { parse, stringifyResult } from "./json.js";
@@ -34,8 +33,8 @@ const NOT_PENDING = new Map<string | null, new () => Error>([
 export class Execution<C> {
   /** The argument CALL of the routines. */
   readonly #call: string;
-  /** The last run of the handler, unless the fence has answered without it. */
-  #handling: Promise<unknown> | undefined;
+  /** False if the fence has answered without the handler. */
+  #hasRun = false;
 
   /** @param closed aborts when the coordinator no longer waits for the answer */
   constructor(
@@ -55,10 +54,9 @@ export class Execution<C> {
     try {
       const firstRun = (wait: LockWait) => this.#transact({ number: 1, wait });
       const answer = await fence.lockWaits.limit(request.call, firstRun);
-      if (!this.#handling || fence.isPool) return answer;
+      if (!this.#hasRun || fence.isPool) return answer;
       return await fence.checkCommit(request.occasion, this.#enter);
     } catch (error) {
-      if (error instanceof TransactionEnded && error.mayBeDeadlock) await this.#blockBranch(error);
       if (error instanceof Refuse) return this.#refuse(error);
       // The fence keeps a refusal, which would block a step after the pivot for good.
       if (!(error instanceof ResultTooLarge) || request.hasNoCancel) throw error;
@@ -91,19 +89,6 @@ export class Execution<C> {
     } catch (error) {
       throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
     }
-  }
-
-  /** Prevents a second run of a handler that has continued in autocommit mode. */
-  async #blockBranch(ended: TransactionEnded): Promise<void> {
-    if (!this.#handling) return;
-    const hasThrown = await this.#handling.then(
-      () => false,
-      (thrown) => !(thrown instanceof Refuse),
-    );
-    // A nested transaction hides the deadlock behind the error of its own rollback.
-    if (hasThrown) throw new TemporaryFailure("the transaction has ended", { cause: ended });
-    // A committed trypact_enter blocks the branch; it fails if the handler has committed it.
-    await this.fence.transact(this.request.occasion, this.#enter).catch(() => {});
   }
 
   async #transact(run: HandlerRun): Promise<string | null> {
@@ -151,8 +136,8 @@ export class Execution<C> {
     const postgresLimitMs = await prepareRun(session, run, call.timeoutMs);
     const interruptions = new Interruptions(session);
     const business = (db: C) => scope.run(handler, handle, db);
-    const handling = lend(session.transaction, business, interruptions.note);
-    this.#handling = handling;
+    const handling = this.fence.lend(session, business, interruptions.note);
+    this.#hasRun = true;
     const ending = await handling.catch((error) => error);
     const isRefusal = ending instanceof Refuse;
     const isAnswer = isRefusal || !(ending instanceof Error);
@@ -208,7 +193,7 @@ export async function complete<C>(
       return;
     }
     const interruptions = new Interruptions(session);
-    rejectFalse(await lend(session.transaction, effect, interruptions.note), STAYS_PENDING);
+    rejectFalse(await fence.lend(session, effect, interruptions.note), STAYS_PENDING);
     await interruptions.check();
   });
   if (!fence.isPool) await fence.checkCommit(key, finish);

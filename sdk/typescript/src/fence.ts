@@ -2,7 +2,9 @@
 
 import type { Occasion } from "./call.js";
 import { storable, UNICODE_ON_MYSQL, UNICODE_ON_POSTGRESQL, withReason } from "./character-sets.js";
+import { Loan, type OnError } from "./loan.js";
 import { LockWaits } from "./lock-waits.js";
+import { asNewSender, guardRunner, queryRunnerOf } from "./typeorm.js";
 
 /**
  * Opens local transactions in the database that has the fence and the business tables. C is the
@@ -34,17 +36,13 @@ export class DatabaseUnavailable extends Error {
 }
 
 /** The transaction has ended before the work, or has never begun. */
-export class TransactionEnded extends Error {
-  /** @param mayBeDeadlock the session is in MySQL's autocommit mode, as after a deadlock */
-  constructor(
-    cause: unknown,
-    readonly mayBeDeadlock: boolean,
-  ) {
+class TransactionEnded extends Error {
+  constructor(cause: unknown) {
     super(
       "trypact: the fence's transaction is not open. With an ORM, pass { run, query } to the " +
         "Participant: run must open a transaction, and query must use its first argument. " +
         "MySQL cannot prepare a SAVEPOINT, so Prisma's adapter needs useTextProtocol there. " +
-        "A handler must not begin, commit or roll back, nor ignore a deadlock",
+        "A handler must not begin, commit or roll back",
       { cause },
     );
   }
@@ -59,9 +57,7 @@ class OutdatedRoutines extends Error {
 export const ROUTINES_VERSION = "6";
 // A routine or a table does not exist. MySQL reports 1370 without the right to call.
 const MISSING_CODES = ["42883", "42P01", "1305", "1146", "1370"];
-
-/** A failure that is temporary, although its cause does not show that. */
-export class TemporaryFailure extends Error {}
+const MYSQL_SIGNAL = "1644";
 
 // Connection, read-only server, deadlock or serialization, resources, lock, timeout or shutdown.
 const TRANSIENT_STATE = /^(?=\w{5}$)(08|25006|40|53|55P03|57)/;
@@ -100,7 +96,6 @@ export function failureOf(error: unknown): { error: string; exception?: string }
  * failure of the handler, because the coordinator gives a Try up after a few of those.
  */
 function failureCode(error: unknown): string {
-  if (error instanceof TemporaryFailure) return "participant_error";
   for (const cause of causes(error)) {
     const { name, originalCode, code = "", errno } = cause;
     const isOfDatabase =
@@ -166,6 +161,13 @@ const NO_CONNECTION =
   "Participant a pool or an ORM client of its own, because requests that wait for a handler can " +
   "hold all connections of a shared pool";
 
+const AUTOCOMMIT_STATE = "SELECT IF(@@autocommit, 'on', 'off')";
+const AUTOCOMMIT_IS_ON =
+  "trypact: the participant's ORM client must have autocommit off, or MySQL would commit the " +
+  "statements that follow a deadlock. Create a client that only the participant uses. For " +
+  'Drizzle or Kysely, call pool.on("connection", (connection) => connection.query("SET ' +
+  'autocommit = 0")) on its new pool; for Prisma, add sessionVariables={"autocommit":0} to its URL';
+
 // Undoes the limit that trypact_enter sets on MySQL, where it outlasts a rollback.
 const RESTORE_LOCK_WAIT =
   "SET innodb_lock_wait_timeout = CAST(COALESCE(@trypact_lock_wait, " +
@@ -175,6 +177,7 @@ export class Fence<C> {
   readonly lockWaits = new LockWaits();
   readonly #transactions: Transactions<C>;
   #isMySql: boolean | undefined;
+  #isBeginVerified = false;
 
   /** @param isPool the transactions are known to report a failed commit */
   constructor(
@@ -226,8 +229,8 @@ export class Fence<C> {
         signal?.addEventListener("abort", () => {
           if (!hasBegun) reject(signal.reason);
         });
-        const running = this.#transactions.run(work as Work, occasion, signal);
-        Promise.resolve(running).then(resolve, reject);
+        const run = () => this.#transactions.run(work as Work, occasion, signal);
+        Promise.resolve(this.isPool ? run() : asNewSender(run)).then(resolve, reject);
       });
     } catch (error) {
       if (!hasBegun) throw new DatabaseUnavailable(error, NO_CONNECTION);
@@ -238,6 +241,32 @@ export class Fence<C> {
     if (outcome && "error" in outcome) throw outcome.error;
     if (!outcome || returned !== outcome.done) throw new TypeError(WRONG_RUN);
     return outcome.result;
+  }
+
+  /** Runs business code so that each of its statements commits with the session, or not at all. */
+  async lend<T>(
+    session: Session<C>,
+    business: (db: C) => Promise<T>,
+    onError: OnError,
+  ): Promise<T> {
+    const { transaction, isMySql, value } = session;
+    const loan = new Loan(onError);
+    const runner = queryRunnerOf(transaction);
+    if (runner) {
+      await guardRunner(runner, loan, isMySql);
+      return asNewSender(() =>
+        loan.run(transaction, async (db) => {
+          const result = await business(db);
+          // The runner sees single statements, and a `save` without `await` must not commit in part.
+          await loan.idle();
+          return result;
+        }),
+      );
+    }
+    if (isMySql && !this.isPool && (await value(AUTOCOMMIT_STATE)) !== "off") {
+      throw new TypeError(AUTOCOMMIT_IS_ON);
+    }
+    return loan.run(transaction, business);
   }
 
   /**
@@ -253,6 +282,16 @@ export class Fence<C> {
           "error, and a handler must await each statement",
       );
     });
+  }
+
+  /** Without autocommit, MySQL accepts a savepoint even if `run` has begun no transaction. */
+  async #verifyBegin(query: Query): Promise<void> {
+    if (this.isPool || !this.#isMySql || this.#isBeginVerified) return;
+    await query(["CALL _trypact_require_transaction(FALSE)"]).catch((cause) => {
+      if (hasCode(cause, MISSING_CODES)) throw new OutdatedRoutines(undefined, { cause });
+      throw hasCode(cause, [MYSQL_SIGNAL]) ? new TransactionEnded(cause) : cause;
+    });
+    this.#isBeginVerified = true;
   }
 
   /**
@@ -284,6 +323,7 @@ export class Fence<C> {
       if (!hasSavepoint) await query(["SAVEPOINT trypact_work"]);
       // PostgreSQL's version begins with its name.
       this.#isMySql ??= /^\d/.test(`${onlyValue(await query(["SELECT version()"]))}`);
+      await this.#verifyBegin(query);
       const send = (statement: string) => query([statement]);
       const value = (statement: string) => send(statement).then(onlyValue);
       const session = { transaction, isMySql: this.#isMySql, send, value, call };
@@ -299,67 +339,12 @@ export class Fence<C> {
         await query(["ROLLBACK"]).catch((failure) => {
           throw new DatabaseUnavailable([error, failure]);
         });
-        const autocommit = this.#isMySql && onlyValue(await query(["SELECT @@autocommit"]));
-        throw new TransactionEnded(error, autocommit === "1");
+        // On MySQL, a deadlock ends the transaction, which is no mistake of the application.
+        if (!isConflict(error)) throw new TransactionEnded(error);
       });
       throw error;
     }
   }
-}
-
-/**
- * Runs business code with a transaction that it cannot use after its end. When one function in a
- * `Promise.all` throws, the others continue, and their statements would otherwise run after the
- * rollback: in autocommit mode, or in the transaction of the connection's next user.
- *
- * @param onError receives each rejection of a method, even if the business code catches it
- */
-export async function lend<C, T>(
-  transaction: C,
-  business: (db: C) => Promise<T>,
-  onError: (error: unknown, elapsedMs: number) => void,
-): Promise<T> {
-  let hasEnded = false;
-  const guard = (lent: C): C =>
-    intercept(lent, (proceed, name, values) => {
-      if (hasEnded) throw new Error("trypact: the handler has ended, so its connection is gone");
-      if (name === "transaction" || name === "$transaction") {
-        // The function of a nested transaction gets another object for the same connection.
-        values.forEach((value, index) => {
-          if (typeof value === "function") values[index] = (inner: C) => value(guard(inner));
-        });
-      }
-      const startedAt = performance.now();
-      const result = proceed();
-      // The other thenables are an ORM's builders, which `catch` would send too early.
-      if (!(result instanceof Promise) || result.constructor !== Promise) return result;
-      return result.catch((error) => {
-        onError(error, performance.now() - startedAt);
-        throw error;
-      });
-    });
-  try {
-    return await business(guard(transaction));
-  } finally {
-    hasEnded = true;
-  }
-}
-
-/** Returns a view of an object, whose method calls pass through `around`. */
-export function intercept<C>(
-  object: C,
-  around: (proceed: () => unknown, name: string | symbol, values: unknown[]) => unknown,
-): C {
-  return new Proxy(object as C & object, {
-    get(target, name) {
-      const value: unknown = Reflect.get(target, name);
-      if (typeof value !== "function" || name === "constructor") return value;
-      // A proxy keeps the properties of a function, such as Kysely's `fn.count`.
-      return new Proxy(value, {
-        apply: (_, __, values) => around(() => Reflect.apply(value, target, values), name, values),
-      });
-    },
-  });
 }
 
 /** Returns the value in a result of one row and column, which drivers nest in different ways. */

@@ -1,7 +1,13 @@
 // The transactions of a pool of pg or mysql2.
 
-import { intercept, type Transactions } from "./fence.js";
+import type { Transactions } from "./fence.js";
 import { ExactDecimal } from "./json.js";
+import { intercept } from "./loan.js";
+
+// On MySQL, a deadlock ends the transaction. Autocommit would then make the handler's next
+// statements permanent without the fence row. Restoring autocommit commits an open transaction.
+export const SUSPEND_AUTOCOMMIT = "SET @trypact_autocommit = @@autocommit, autocommit = 0";
+export const RESTORE_AUTOCOMMIT = "SET autocommit = IF(@trypact_autocommit, 1, 0)";
 
 /** A `Pool` of node-postgres, whose connections have the type C. */
 export interface PostgresPool<C> {
@@ -144,11 +150,9 @@ function mysqlLease<C>(connection: C & MySqlConnection): Lease<C> {
   let hasBegun = false;
   return {
     connection,
-    // A deadlock ends the transaction. If a handler ignores that error, autocommit would make its
-    // next statements permanent without the fence row.
     async begin() {
       hasBegun = true;
-      await connection.query("SET @trypact_autocommit = @@autocommit, autocommit = 0");
+      await connection.query(SUSPEND_AUTOCOMMIT);
       await connection.query("BEGIN");
     },
     rollback: () => connection.query("ROLLBACK"),
@@ -156,7 +160,7 @@ function mysqlLease<C>(connection: C & MySqlConnection): Lease<C> {
     async release(isBroken) {
       if (isBroken) return connection.destroy();
       if (!hasBegun) return connection.release();
-      await connection.query("SET autocommit = IF(@trypact_autocommit, 1, 0)").then(
+      await connection.query(RESTORE_AUTOCOMMIT).then(
         () => connection.release(),
         () => connection.destroy(),
       );

@@ -402,11 +402,8 @@ test("failed commit is not ok", async (t) => {
   // A statement that is not awaited, and fails between the fence's last statement and the commit.
   let unguarded: Db;
   (bank.pool as pg.Pool).on("acquire", (client) => (unguarded = client));
-  const stray = (db: Db) => void db.query("SELECT 1").then(() => abort(bank, unguarded));
-  for (bank.finishTry of [
-    (db: Db) => db.query(deferred).then(ignore),
-    async (db: Db) => stray(db),
-  ]) {
+  const stray = () => void unguarded.query("SELECT 1").then(() => abort(bank, unguarded));
+  for (bank.finishTry of [(db: Db) => db.query(deferred).then(ignore), async () => stray()]) {
     assert.equal(await bank.call("try"), UNAVAILABLE);
     assert.deepEqual(await bank.effects(), []);
   }

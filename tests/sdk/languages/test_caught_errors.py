@@ -43,14 +43,11 @@ def new_try(
     return sku, partial(stock.send, "try", sku, {"sku": sku, "n": 2, "then": then, "needs": needs})
 
 
-def check_deadlock(stock: StockAction, *, blocks_branch: bool) -> None:
+def check_deadlock(stock: StockAction) -> None:
     with deadlock(stock.database_url, stock.add_item()) as statement:
         sku, send = new_try(stock, statement)
         assert "refused" not in send(), stock.route
-    if blocks_branch:
-        assert ("error" in send(), stock.row(sku)) == (True, UNCHANGED), stock.route
-    else:
-        assert (send(), stock.row(sku)) == (OK, HELD), stock.route
+    assert (send(), stock.row(sku)) == (OK, HELD), stock.route
 
 
 def check_violation(stock: StockAction) -> None:
@@ -113,9 +110,7 @@ def test_refusal_counts_after_a_violation_but_not_after_a_deadlock_or_a_lock_tim
         for route in ROUTES[library]:
             participant = route if library == "typescript" else "shop"
             stocks.append(StockAction(f"{shop.url}/{route}", f"{participant}.reserve", url))
-            # An ORM's statements after a deadlock may have been committed.
-            is_orm = library == "typescript" and route != "driver"
-            check_deadlock(stocks[-1], blocks_branch=is_orm and server != "postgres")
+            check_deadlock(stocks[-1])
             check_violation(stocks[-1])
         routes = zip(ROUTES[library], stocks, strict=True)
         exact = [stock for route, stock in routes if route in SEE_NOWAIT[server]]

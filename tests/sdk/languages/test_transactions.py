@@ -19,6 +19,7 @@ from trypact.testing._conformance_suite.report import CaseStatus
 from tests.sdk.languages import builds, wallet
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction, judge
 from tests.support.language_services import TOOL_SECONDS_MAX, Service, execute, install_fence
+from tests.support.lock_conflicts import deadlock
 from tests.support.waiting import SECONDS_MAX
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
@@ -102,6 +103,26 @@ def check_ended_transaction_fails(shop: Service, *routes: str) -> None:
             assert stock.row(sku) == (UNCHANGED if is_undone else HELD), (route, ending)
 
 
+def check_write_after_deadlock_is_undone(shop: Service, *routes: str) -> None:
+    for route in routes:
+        stock = action(shop, route)
+        sku = stock.add_item()
+        with deadlock(shop.database_url, sku) as statement:
+            ignored = [statement, f"UPDATE stock SET free = 0 WHERE sku = '{sku}'"]
+            line = {"sku": sku, "n": 2, "then": "", "ignored": ignored}
+            assert "error" in stock.send("try", sku, line), route
+        assert (stock.call("try", sku), stock.row(sku)) == ({"ok": None}, HELD), route
+
+
+def check_write_after_handler_fails(shop: Service, *routes: str) -> None:
+    for route in routes:
+        stock = action(shop, route)
+        assert "refused" in stock.call("try", stock.add_item(), "keep"), route
+        sku = stock.add_item()
+        assert "ok" in stock.call("try", sku, "use kept"), route
+        assert stock.row(sku) == UNCHANGED, route
+
+
 def check_lost_commit_fails(shop: Service, statements: tuple[str, ...], *routes: str) -> None:
     for route in routes:
         stock = action(shop, route)
@@ -160,7 +181,12 @@ async def test_go_handler_joins_the_transaction_or_fails(
         check_first_call_fails(shop, WRONG_RUNNERS | {"fence-on-pool": "not the pool's"})
         check_runner_receives_call(shop, "gorm-transaction")
         check_completion(shop, "gorm")
-        if server == "postgres":
+        check_write_after_handler_fails(shop, *routes)
+        if server != "postgres":
+            check_write_after_deadlock_is_undone(shop, *routes)
+            check_first_call_fails(shop, {"autocommit": "add autocommit=0 to the DSN"})
+        else:
+            check_write_after_handler_fails(shop, "sqlc", "pgx")
             check_sequences(shop, "sqlc", "pgx")
             check_ended_transaction_fails(shop, "pgx")
             check_lost_commit_fails(shop, FAILS_AT_COMMIT, *routes, "pgx", "ignored-commit")
@@ -243,7 +269,9 @@ async def test_java_handler_joins_the_transaction_or_fails(
         check_sequences(shop, "jdbc", "template", "jpa", "mybatis", "own", *JOINING_METHODS)
         check_ended_transaction_fails(shop, "jdbc", "jpa", "own")
         check_first_call_fails(shop, WRONG_RUNNERS | REJECTED_METHODS)
-        if server == "postgres":
+        if server != "postgres":
+            check_write_after_deadlock_is_undone(shop, "jdbc", "jpa", "own")
+        else:
             check_lost_commit_fails(shop, ("DROP TABLE stock",), "before-commit")
             check_lost_commit_fails(shop, FAILS_AT_COMMIT, "jdbc", "jpa", "ignored-commit")
         check_runner_receives_call(shop, "own")

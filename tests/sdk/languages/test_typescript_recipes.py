@@ -22,6 +22,7 @@ from trypact.testing._probes import OUTSIDE_THE_FENCE
 from tests.sdk.languages.builds import TS_LIBRARY, start_typescript_recipes
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction, judge
 from tests.support.language_services import Service, connect, execute, install_fence
+from tests.support.lock_conflicts import deadlock
 from tests.support.servers.process import free_address, start_coordinator
 from tests.support.waiting import SECONDS_MAX, wait_until
 
@@ -29,18 +30,20 @@ RECIPES = ("driver", "prisma", "drizzle", "typeorm", "kysely", "kysely_savepoint
 OK = {"ok": None}
 FAILED = {"error": "handler_failed"}
 UNAVAILABLE = {"error": "database_unavailable"}
+MYSQL_SERVERS = [pytest.param(one, marks=pytest.mark.node) for one in ("mariadb", "mysql")]
 each_recipe = pytest.mark.parametrize("name", RECIPES)
 
 
 @pytest.fixture(
-    scope="module",
-    params=[pytest.param(one, marks=pytest.mark.node) for one in ("postgres", "mariadb", "mysql")],
+    scope="module", params=[*MYSQL_SERVERS, pytest.param("postgres", marks=pytest.mark.node)]
 )
 def service(request: pytest.FixtureRequest, processes: None) -> Iterator[Service]:
     server = request.getfixturevalue(f"{request.param}_server")
     url, address = server.create_database(), free_address()
     install_fence(url)
     execute(url, STOCK)
+    if request.param == "postgres":
+        execute(url, f"ALTER DATABASE {url.rpartition('/')[2]} SET deadlock_timeout = 20")
     coordinator, _ = start_coordinator("memory:", arguments=("--http-listen", address))
     with start_typescript_recipes(url, f"http://{address}") as started:
         yield started
@@ -122,7 +125,7 @@ def test_ended_transaction_is_neither_ok_nor_written_twice(service: Service, nam
     if is_postgres(service):
         endings += ["ignore SELECT 1 / 0"]
     else:
-        endings += ["BEGIN", "DROP TABLE IF EXISTS missing", "retry deadlock"]
+        endings += ["BEGIN", "DROP TABLE IF EXISTS missing"]
     assert action.call("try", action.add_item(), "SELECT 1") == OK
     for then in endings:
         sku = action.add_item()
@@ -141,7 +144,7 @@ def test_ended_transaction_is_neither_ok_nor_written_twice(service: Service, nam
 @each_recipe
 def test_only_deadlocks_and_outages_are_temporary(service: Service, name: str) -> None:
     action = action_of(service, name)
-    sku = action.add_item()
+    sku, other = action.add_item(), action.add_item()
     terminate = "SELECT pg_terminate_backend(pg_backend_pid())"
     kill = terminate if is_postgres(service) else "KILL CONNECTION_ID()"
     lock_timeout = (
@@ -152,6 +155,8 @@ def test_only_deadlocks_and_outages_are_temporary(service: Service, name: str) -
 
     assert action.call("try", sku, "SELECT missing FROM stock") == FAILED
     assert action.call("try", sku, "deadlock") == {"error": "participant_error"}
+    assert action.call("try", other, "retry deadlock") == {"error": "participant_error"}
+    assert (action.call("try", other), action.row(other)) == (OK, HELD)
     assert "retry" in action.call("try", sku, lock_timeout)
     assert action.call("try", sku, kill) == UNAVAILABLE
     assert action.row(sku) == UNCHANGED
@@ -175,15 +180,56 @@ def test_commit_that_silently_rolls_back_is_not_ok(service: Service) -> None:
     assert (action.call("try", sku), action.row(sku)) == ({"pending": True}, UNCHANGED)
 
 
-@pytest.mark.parametrize("name", ["prisma", "drizzle", "typeorm"])
-def test_nested_transaction_cannot_write_after_its_handler(service: Service, name: str) -> None:
-    action = action_of(service, name)
-    sku = action.add_item()
-    assert action.call("try", action.add_item(), "keep") == OK
+@each_recipe
+def test_statements_queued_behind_a_deadlock_are_undone(service: Service, name: str) -> None:
+    basket = replace(action_of(service, name), name=f"{name}.basket")
+    sku = basket.add_item()
 
-    assert (action.call("try", sku, "use kept"), action.row(sku)) == (FAILED, UNCHANGED)
+    with deadlock(service.database_url, sku) as statement:
+        line = {"sku": sku, "then": "", "needs": statement}
+        answer = basket.send("try", sku, line)
 
-    service.process.wait_for(f"{sku}.*the handler has ended")
+    assert (basket.row(sku), answer) == (UNCHANGED, {"error": "participant_error"})
+    writes = basket.send("try", sku, line)["ok"]
+    assert basket.row(sku) == (10 - writes, writes)
+
+
+@each_recipe
+def test_statements_that_outlast_their_handler_write_nothing(service: Service, name: str) -> None:
+    basket = replace(action_of(service, name), name=f"{name}.basket")
+    answers = {"refuse": "refused", "raise": "error", "return": "ok"}
+    if name in ("prisma", "drizzle", "typeorm"):
+        answers |= {"nest and refuse": "refused", "nest and return": "error"}
+    for then, answer in answers.items():
+        sku = basket.add_item()
+
+        assert answer in basket.call("try", sku, then), then
+        # The rest of the first handler runs while another call has its connection.
+        assert basket.call("try", basket.add_item(), "resume") == OK, then
+
+        assert basket.row(sku) == UNCHANGED, then
+
+
+@each_recipe
+def test_operations_in_flight_commit_when_the_handler_returns(service: Service, name: str) -> None:
+    basket = replace(action_of(service, name), name=f"{name}.basket")
+    sku = basket.add_item()
+
+    writes = basket.call("try", sku, "forget await")["ok"]
+
+    assert basket.row(sku) == (10 - writes, writes)
+
+
+def test_typeorm_commits_after_its_subscribers_and_restores_autocommit(service: Service) -> None:
+    action = action_of(service, "typeorm_subscriber")
+    sku, other = action.add_item(), action.add_item()
+
+    assert (action.call("try", sku, "SELECT missing"), action.row(sku)) == (UNAVAILABLE, UNCHANGED)
+    assert (action.call("try", sku, "SELECT 1"), action.row(sku)) == (OK, HELD)
+
+    # This write bypasses the transaction, as those of the application's requests do.
+    assert action_of(service, "typeorm_global").call("try", other, "raise") == FAILED
+    assert action.row(other) == HELD
 
 
 def test_transaction_timeout_of_prisma_is_temporary(service: Service) -> None:
@@ -222,6 +268,23 @@ def test_mistake_fails_at_its_first_call(service: Service, name: str, remedy: st
     assert action.row(sku) == (HELD if has_committed else UNCHANGED)
     if name == "no_commit":
         assert "closed" not in action.call("skip", sku)
+
+
+@pytest.mark.parametrize("service", MYSQL_SERVERS, indirect=True)
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [("autocommit", "SET autocommit = 0"), ("no_begin", "run must open a transaction")],
+)
+def test_mistake_on_mysql_fails_before_the_handler(
+    service: Service, name: str, remedy: str
+) -> None:
+    action = action_of(service, name)
+    sku = action.add_item()
+
+    for _ in range(2):
+        assert (action.call("try", sku), action.row(sku)) == (FAILED, UNCHANGED)
+
+    service.process.wait_for(f"{sku}.*{remedy}")
 
 
 @pytest.mark.parametrize("orm", ["prisma", "drizzle", "typeorm", "kysely"])

@@ -112,6 +112,7 @@ func serve[Tx any](name string, shop *trypact.Participant[Tx], write func(Tx, mo
 		Ignored   []string
 		Needs     string // a statement after whose failure the handler refuses
 	}
+	var kept Tx
 	step := func(free, held int32) func(context.Context, Tx, line) error {
 		return func(_ context.Context, tx Tx, l line) error {
 			if l.Then == "pend" {
@@ -121,6 +122,14 @@ func serve[Tx any](name string, shop *trypact.Participant[Tx], write func(Tx, mo
 				time.Sleep(1100 * time.Millisecond)
 			}
 			change := store.MoveParams{Sku: l.Sku, Free: free * l.N, Held: held * l.N}
+			if l.Then == "use kept" { // as a goroutine that outlasts its handler does
+				write(kept, move{MoveParams: change})
+				return nil
+			}
+			if l.Then == "keep" {
+				kept = tx
+				return trypact.Refuse("NO")
+			}
 			if l.Needs != "" && write(tx, move{needed: l.Needs}) != nil {
 				return trypact.Refuse("OUT_OF_STOCK")
 			}
@@ -170,9 +179,12 @@ func serveWrongWays(db *sql.DB, dialect trypact.Dialect) {
 func main() {
 	address := must(url.Parse(os.Getenv("DATABASE_URL")))
 	dialect := trypact.MySQL
-	driver := mysql.Open(fmt.Sprintf("%s@tcp(%s)%s", address.User, address.Host, address.Path))
+	dsn := fmt.Sprintf("%s@tcp(%s)%s", address.User, address.Host, address.Path)
+	// The second driver is for the functions that begin their own transactions.
+	driver, ownDriver := mysql.Open(dsn), mysql.Open(dsn+"?autocommit=0")
 	if address.Scheme == "postgresql" {
 		dialect, driver = trypact.PostgreSQL, postgres.Open(address.String())
+		ownDriver = driver
 		pool := must(pgxpool.New(background, address.String()))
 		servePgxCarts(pool)
 		serve("sqlc", must(withSqlc(pool)), moveSqlc)
@@ -192,19 +204,25 @@ func main() {
 	serve("gorm", must(withGorm(orm, dialect)), moveGorm)
 	prepared := must(gorm.Open(driver, &gorm.Config{PrepareStmt: true}))
 	serve("gorm-prepared", must(withGorm(prepared, dialect)), moveGorm)
-	serveWith("gorm-transaction", moveGorm, func(work trypact.Work[*gorm.DB]) error {
-		return orm.Transaction(func(tx *gorm.DB) error {
-			return work(tx, trypact.ConnOf(dialect, tx.Statement.ConnPool.QueryRowContext))
+	ownOrm := must(gorm.Open(ownDriver))
+	ownDB := must(ownOrm.DB())
+	ownDB.SetMaxOpenConns(10)
+	for name, orm := range map[string]*gorm.DB{"gorm-transaction": ownOrm, "autocommit": orm} {
+		transaction := orm.Transaction
+		serveWith(name, moveGorm, func(work trypact.Work[*gorm.DB]) error {
+			return transaction(func(tx *gorm.DB) error {
+				return work(tx, trypact.ConnOf(dialect, tx.Statement.ConnPool.QueryRowContext))
+			})
 		})
-	})
+	}
 	serveWith("repeated-work", moveSQL[*sql.Tx], func(work trypact.Work[*sql.Tx]) error {
-		first := must(db.Begin())
+		first := must(ownDB.Begin())
 		work(first, trypact.ConnOf(dialect, first.QueryRowContext))
 		first.Rollback()
 		return trypact.SQLTransactions(db, dialect)(background, trypact.Envelope{}, work)
 	})
 	serveWith("ignored-commit", moveGorm, func(work trypact.Work[*gorm.DB]) error {
-		tx := orm.Begin()
+		tx := ownOrm.Begin()
 		if err := work(tx, trypact.ConnOf(dialect, tx.Statement.ConnPool.QueryRowContext)); err != nil {
 			tx.Rollback()
 			return err
@@ -212,8 +230,8 @@ func main() {
 		tx.Commit()
 		return nil
 	})
-	serveWrongWays(db, dialect)
-	serveLocks(db, dialect)
+	serveWrongWays(ownDB, dialect)
+	serveLocks(ownDB, dialect)
 	serveBatches(db, dialect)
 	serveSQLAndGormCarts(orm, dialect)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
