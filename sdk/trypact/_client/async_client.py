@@ -157,10 +157,8 @@ class Client(RedirectableClient):
         Args:
             name: the kind of transaction, for operators: "order.submit".
             branches: the values returned by `tcc`, `saga`, `message` and `notice`.
-            key: the idempotency key of an operation that must succeed at most once: "order-17". A
-                duplicate call returns the first outcome. If that was a Cancel, the call waits until
-                it has settled, and starts a new attempt; see `attempt`. The attempts have the xids
-                `key`, `key~2`, `key~3` and so on.
+            key: the operation's idempotency key: "order-17". A duplicate call returns the first
+                outcome, but starts a new attempt once a Cancel has settled; see `attempt`.
             xid: instead of `key`, the transaction's id; generated without either. Calls with the
                 same xid and content run one transaction and return its outcome, even a Cancel.
             store: a function of (tx, session) that writes your own rows, which are committed if and
@@ -187,8 +185,7 @@ class Client(RedirectableClient):
         is returned with `confirmed` true and `settled` false. Raises TransactionCancelled with the
         refusing branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable,
         ParticipantUnavailable, or another RequestRefused for an invalid request. An exception of
-        `store` or of its COMMIT, including a deadlock, is raised once it has cancelled the
-        transaction.
+        `store` or of its COMMIT, even a deadlock, is raised once it has cancelled the transaction.
         """
         if not independent:
             reject_nesting()
