@@ -18,7 +18,7 @@ const updateOf = (tx: typeof db, { sku, free, held }: Change) =>
     .updateTable("stock")
     .set((row) => ({
       free: row(tx.fn.coalesce("free", sql.lit(0)), "+", free),
-      held: row("held", "+", held),
+      held: row("held", "+", tx.case().when(sql.lit(true)).then(held).else(0).end()),
     }))
     .where("sku", "=", sku);
 const move = (tx: typeof db, change: Change) => updateOf(tx, change).execute();

@@ -109,9 +109,9 @@ export class Loan {
 
   #guardBuilder<B>(builder: B, isBuilder: BuilderTest): B {
     return intercept(builder, (proceed, name, values) => {
-      if (name !== "then" && name !== "catch" && name !== "finally") {
-        return this.#call(proceed, name, isBuilder);
-      }
+      const isOfPromise = name === "then" || name === "catch" || name === "finally";
+      // Kysely's builders are not promises: their `then` is the THEN of a CASE expression.
+      if (!isOfPromise || !hasMethod(builder, "catch")) return this.#call(proceed, name, isBuilder);
       // These methods send the statement. Their callbacks are not part of the operation.
       const sent = this.send(() => (builder as PromiseLike<unknown>).then((rows) => rows));
       return Reflect.apply(sent[name], sent, values);
