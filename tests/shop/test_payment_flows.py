@@ -263,7 +263,32 @@ async def test_closed_trade_is_not_opened_again_when_its_cancellation_lapsed(
     shop: PaymentServices,
 ) -> None:
     await shop.sandbox.open("alipay", shop.open(), CENTS)
-    cancel = Cancel(
+    with pytest.raises(TransactionCancelled):
+        await a_cancellation().run(shop.env)
+    await shop.run_jobs()
+    assert shop.statuses() == [Status.CLOSED]
+
+    await shop.pay()
+    await shop.run_jobs()
+
+    assert shop.statuses() == [Status.CLOSED, Status.ACCEPTED]
+
+
+async def test_flow_returns_its_refusal_again_when_a_cancel_is_stuck(shop: PaymentServices) -> None:
+    # The first attempt misses its deadline, and the second attempt is refused.
+    shop.env.faults("payment.close", "try").retry_later(seconds=60).refuse_once("paid")
+    shop.env.faults("order.cancel", "cancel").pass_through().then_refuse()
+
+    refused = await a_cancellation().run(shop.env)
+
+    assert refused is not None
+    assert await a_cancellation().run(shop.env) == refused
+    assert len(shop.env.transactions()) == 3, "order.submit, and order.cancel twice"
+
+
+def a_cancellation() -> Cancel:
+    """The flow that cancels the unpaid order."""
+    return Cancel(
         harnesses.SALE.goods.order_id,
         harnesses.SALE.goods.buyer_user_id,
         harnesses.SALE,
@@ -273,15 +298,6 @@ async def test_closed_trade_is_not_opened_again_when_its_cancellation_lapsed(
         money_paid_cents=0,
         coins_paid=0,
     )
-    with pytest.raises(TransactionCancelled):
-        await cancel.run(shop.env)
-    await shop.run_jobs()
-    assert shop.statuses() == [Status.CLOSED]
-
-    await shop.pay()
-    await shop.run_jobs()
-
-    assert shop.statuses() == [Status.CLOSED, Status.ACCEPTED]
 
 
 def a_refund(version: int) -> RefundOrder:

@@ -76,7 +76,7 @@ class Flow(ABC):
         transaction, so a flow also succeeds after a long outage.
 
         Raises TransactionCancelled after TRANSACTIONS_MAX transactions without a business answer,
-        and other TrypactErrors while the outcome is unknown.
+        and other TrypactErrors while the outcome is unknown or a Cancel blocks the next attempt.
         """
         first_xid = self.first_xid(self.key)
         try:
@@ -124,9 +124,7 @@ class Flow(ABC):
                     raise
             else:
                 return None
-            attempt = await client.attempt(first_xid)
-            # The last transaction of another call comes first, because its refusal is final.
-            xid = attempt.xid if attempt.last_xid == xid else attempt.last_xid
+            xid = await _next_xid(client, first_xid, xid)
 
     async def _execute(
         self,
@@ -143,6 +141,19 @@ class Flow(ABC):
             labels=labels(self.order_id, self.buyer_user_id),
             wait_until=wait_until,
         )
+
+
+async def _next_xid(client: trypact.Client, key: str, cancelled_xid: str) -> str:
+    """Return the xid to execute after a transaction that was cancelled without a refusal.
+
+    The last transaction of another call comes first, because its refusal is final even while a
+    Cancel is stuck. Only a new attempt has to wait for the Cancels.
+    """
+    if (last_xid := await client.last_xid(key)) != cancelled_xid:
+        return last_xid
+    attempt = await client.attempt(key)
+    # Another call may have started a transaction since the lookup.
+    return attempt.xid if attempt.last_xid == cancelled_xid else attempt.last_xid
 
 
 async def wait_for_flow(client: trypact.Client, xid: str, wait_s: float) -> Refused | None:
