@@ -8,7 +8,7 @@ No coordinator is needed:
     refused elsewhere: cancelled, 8 free, 0 held
     half an hour later: 1 reminder
     warehouse.reserve: 23 passed, 3 not applicable, 3 not checked (lost-updates)
-    Lost updates can be found only on production's kind of database, not on SQLite.
+    To find lost updates and overselling, use production's kind of database, not SQLite.
 """
 
 import asyncio

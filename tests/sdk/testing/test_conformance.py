@@ -165,7 +165,7 @@ async def test_conformance_report_names_what_unchecked_cases_require(warehouse: 
             "warehouse.reserve: 11 passed, 3 not applicable, 15 not checked "
             "(probe, refused-payload, restart)"
         ),
-        "Lost updates can be found only on production's kind of database, not on SQLite.",
+        "To find lost updates and overselling, use production's kind of database, not SQLite.",
     ]
 
 

@@ -119,7 +119,7 @@ async def test_conformance_command_exits_0_when_omitted_checks_are_waived(addres
             "warehouse.reserve: 11 passed, 3 not applicable, 15 not checked "
             "(probe, refused-payload, restart)"
         ),
-        "Lost updates can be found only on production's kind of database, not on SQLite.",
+        "To find lost updates and overselling, use production's kind of database, not SQLite.",
     ]
 
 

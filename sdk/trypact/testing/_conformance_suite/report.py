@@ -5,7 +5,7 @@ from enum import StrEnum
 
 from trypact._enums import Kind
 
-_ON_SQLITE = "Lost updates can be found only on production's kind of database, not on SQLite."
+_ON_SQLITE = "To find lost updates and overselling, use production's kind of database, not SQLite."
 
 
 class CaseStatus(StrEnum):
