@@ -64,7 +64,7 @@ func SQLTransactions(db *sql.DB, dialect Dialect) Transactions[*sql.Tx] {
 		}
 		defer conn.Close()
 		if dialect == MySQL {
-			// See Conn.checkAutocommit.
+			// A deadlock ends the transaction, and autocommit would keep the statements that follow it.
 			_, err = conn.ExecContext(ctx, "SET @trypact_autocommit = @@autocommit, autocommit = 0")
 			if err != nil {
 				discard(conn)

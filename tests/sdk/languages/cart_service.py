@@ -18,6 +18,8 @@ from werkzeug.serving import make_server
 from tests.sdk.languages.values import engine_of
 
 HOLD = sa.text("UPDATE stock SET free = free - 1, held = held + 1 WHERE sku = :sku AND free > 0")
+SELL = sa.text("UPDATE stock SET held = held - 1 WHERE sku = :sku")
+RELEASE = sa.text("UPDATE stock SET free = free + 1, held = held - 1 WHERE sku = :sku")
 
 
 @dataclass
@@ -65,10 +67,10 @@ def serve(fence: SqlAlchemyFence, hold: Callable[[Any, str], bool]) -> WSGIAppli
             return answers
 
         def confirm(self, call: Call[Cart], database: Any) -> None:
-            raise NotImplementedError
+            database.execute(SELL, [{"sku": sku} for sku in call.request.skus])
 
         def cancel(self, call: Call[Cart], database: Any) -> None:
-            raise NotImplementedError
+            database.execute(RELEASE, [{"sku": sku} for sku in call.request.skus])
 
     return shop.wsgi()
 
