@@ -16,7 +16,7 @@ import pytest
 from django.db import InternalError, connections
 from django.db import transaction as django_transaction
 from sqlalchemy import Column, Connection, Integer, MetaData, Table, event, make_url, text
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session
 from trypact import Call, Participant
 from trypact._call import PENDING, IncomingCall, Ok, Refused
@@ -24,7 +24,7 @@ from trypact._database.adapters.asynchronous import in_greenlet
 from trypact._database.errors import error_code
 from trypact._enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError, Refuse
-from trypact.fence import allow_other_connections
+from trypact.fence import AsyncSqlAlchemyFence, allow_other_connections
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message
 
@@ -481,6 +481,52 @@ def test_guard_detects_call_of_session_that_was_never_awaited(runner: Runner) ->
     with pytest.raises(ParticipantError, match=r"AsyncSession\.execute that was never awaited"):
         asyncio.run(answer_async(shop, arrived._replace(decision=Decision.CONFIRM)))
     assert runner.shop.status is None
+
+
+@on(ASYNC, "try")
+@pytest.mark.parametrize("handle", ["connection", "session", "scoped session"])
+@pytest.mark.parametrize("is_in_flight", [True, False], ids=["in flight", "after the answer"])
+def test_refusal_in_gather_commits_no_statement_of_the_other_lines(
+    runner: Runner, handle: str, is_in_flight: bool
+) -> None:
+    engine = runner.shop.store.async_engine  # type: ignore[attr-defined]
+    sessions = async_sessionmaker(engine)
+    scoped = async_scoped_session(sessions, asyncio.current_task)
+    source = {"connection": engine, "session": sessions, "scoped session": scoped}[handle]
+    shop = Participant("shop", fence=AsyncSqlAlchemyFence(source))
+    started, answered = asyncio.Event(), asyncio.Event()
+    lines: list[asyncio.Task[None]] = []
+
+    async def available(db: Any) -> None:
+        await db.execute(text("SELECT 1"))
+        started.set()
+        if not is_in_flight:
+            await answered.wait()
+        for _ in range(10):
+            await db.execute(text(update(sold=1)))
+        await db.commit()
+
+    async def sold_out() -> None:
+        await started.wait()
+        raise Refuse("SOLD_OUT")
+
+    @shop.saga("sell")
+    class Sell:
+        async def try_(self, call: Call[Any], db: Any) -> None:
+            lines.append(asyncio.create_task(available(scoped if source is scoped else db)))
+            await asyncio.gather(*lines, sold_out())
+
+        async def cancel(self, call: Call[Any], db: Any) -> None: ...
+
+    async def order() -> None:
+        call = IncomingCall("x", "b", "shop.sell", Kind.SAGA, Operation.TRY)
+        assert await answer_async(shop, call) == Refused("SOLD_OUT")
+        answered.set()
+        with pytest.raises(ParticipantError, match="was called after its handler had ended"):
+            await lines[0]
+
+    asyncio.run(order())
+    assert runner.shop.stock == UNCHANGED
 
 
 # ---------------------------------------------------------------- commit hooks

@@ -7,7 +7,7 @@ implementation of the guard.
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from inspect import (
     CORO_CLOSED,
     CORO_CREATED,
@@ -17,50 +17,110 @@ from inspect import (
     iscoroutinefunction,
 )
 from types import CoroutineType
-from typing import ParamSpec, TypeVar
+from typing import TypeAlias, TypeVar, cast
 
 from sqlalchemy import Connection
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, async_scoped_session
 from sqlalchemy.util import await_only
 
 from trypact._call import NEVER_AWAITED
-from trypact._database.running_handler import running_transaction
+from trypact._database.running_handler import RunningTransaction, running_transaction
+from trypact.errors import ParticipantError
 
 ResultT = TypeVar("ResultT")
-CoroutineT = TypeVar("CoroutineT", bound="CoroutineType[object, object, object]")
-ParametersT = ParamSpec("ParametersT")
+_Coroutine: TypeAlias = "CoroutineType[object, object, object]"
 
-# The coroutines that the running handler has received from its connection or session.
-_created: ContextVar[list["CoroutineType[object, object, object]"]] = ContextVar(
-    "trypact_coroutines"
-)
+
+class _Statements:
+    """The calls that one run of a handler makes on its connection or session.
+
+    `asyncio.gather` raises the first exception while its other tasks continue. Their statements
+    would follow the rollback, and be committed by the next transaction on that connection.
+    """
+
+    def __init__(self, handle: object) -> None:
+        self._created: list[_Coroutine] = []
+        self._in_flight: set[asyncio.Future[None]] = set()
+        self._handles = {handle}
+        # The tasks that reach the handler's session through the application's scoped session.
+        self._tasks: set[object] = set()
+        self._has_ended = False
+
+    def create(self, owner: object, name: str, call: Callable[[], Awaitable[object]]) -> _Coroutine:
+        """Return a coroutine that makes a call of a method of `owner`."""
+        coroutine = cast("_Coroutine", self._run(owner, name, call))
+        coroutine.__qualname__ = name
+        if not self._has_ended:
+            self._created.append(coroutine)
+        return coroutine
+
+    async def _run(self, owner: object, name: str, call: Callable[[], Awaitable[object]]) -> object:
+        is_scoped = isinstance(owner, async_scoped_session)
+        if self._has_ended:
+            if owner in self._handles or (is_scoped and asyncio.current_task() in self._tasks):
+                raise ParticipantError(
+                    f"{name} was called after its handler had ended; a task that outlives the "
+                    "handler needs its own connection or session"
+                )
+            return await call()
+        if is_scoped:
+            self._tasks.add(asyncio.current_task())
+        else:
+            self._handles.add(owner)
+        finished = asyncio.get_running_loop().create_future()
+        self._in_flight.add(finished)
+        try:
+            return await call()
+        finally:
+            self._in_flight.remove(finished)
+            finished.set_result(None)
+
+    def on_return(self, transaction: RunningTransaction) -> None:
+        """Reject a handler that has returned without awaiting a call, or else release its tasks."""
+        unfinished = [each for each in self._created if getcoroutinestate(each) != CORO_CLOSED]
+        for each in unfinished:
+            if getcoroutinestate(each) == CORO_CREATED:
+                each.close()
+        if unfinished:
+            transaction.reject(f"made a call of {unfinished[0].__qualname__} {NEVER_AWAITED}")
+        self._tasks.clear()
+
+    def end(self) -> None:
+        """Reject further calls, and wait for those in flight. Needs a greenlet."""
+        self._has_ended = True
+        if self._in_flight:
+            await_only(asyncio.wait(self._in_flight))
+
+
+# The tasks that a handler starts inherit it.
+_statements: ContextVar[_Statements | None] = ContextVar("trypact_statements", default=None)
 
 
 def in_greenlet(handler: Callable[..., Awaitable[ResultT] | ResultT]) -> Callable[..., ResultT]:
     """Return a function that awaits a handler. If its last argument is a connection, it is async.
 
     It raises ParticipantError if the handler has called a method of its connection or session
-    without `await`, because that statement would be missing from the commit.
+    without `await`, because that statement would be missing from the commit. No such call outlasts
+    the function.
     """
 
+    def wait(*arguments: object) -> ResultT:
+        result = handler(*arguments)
+        return await_only(result) if isawaitable(result) else result
+
     def run(*arguments: object) -> ResultT:
-        *others, handle = arguments
-        created: list[CoroutineType[object, object, object]] = []
-        token = _created.set(created)
+        *others, last = arguments
+        handle = as_async(last) if isinstance(last, Connection) else last
+        if (transaction := running_transaction()) is None:
+            return wait(*others, handle)
+        statements = _Statements(handle)
+        token = _statements.set(statements)
         try:
-            result = handler(
-                *others, as_async(handle) if isinstance(handle, Connection) else handle
-            )
-            result = await_only(result) if isawaitable(result) else result
+            result = wait(*others, handle)
+            statements.on_return(transaction)
         finally:
-            _created.reset(token)
-        unfinished = [each for each in created if getcoroutinestate(each) != CORO_CLOSED]
-        for each in unfinished:
-            if getcoroutinestate(each) == CORO_CREATED:
-                each.close()
-        if unfinished and (transaction := running_transaction()):
-            name = unfinished[0].cr_code.co_qualname
-            transaction.reject(f"made a call of {name} {NEVER_AWAITED}")
+            _statements.reset(token)
+            statements.end()
         return result
 
     return run
@@ -90,12 +150,11 @@ def with_checked_awaits(cls: type) -> type:
     return type(cls.__name__, (cls,), methods)
 
 
-def _recording(method: Callable[ParametersT, CoroutineT]) -> Callable[ParametersT, CoroutineT]:
+def _recording(method: Callable[..., _Coroutine]) -> Callable[..., _Coroutine]:
     @wraps(method)
-    def call(*arguments: ParametersT.args, **options: ParametersT.kwargs) -> CoroutineT:
-        coroutine = method(*arguments, **options)
-        if running_transaction():
-            _created.get([]).append(coroutine)
-        return coroutine
+    def call(owner: object, /, *arguments: object, **options: object) -> _Coroutine:
+        bound = partial(method, owner, *arguments, **options)
+        statements = _statements.get()
+        return statements.create(owner, method.__qualname__, bound) if statements else bound()
 
     return call
