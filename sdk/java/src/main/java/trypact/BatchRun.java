@@ -17,7 +17,6 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.stream.IntStream;
 import trypact.Actions.Route;
-import trypact.internal.Interruptions;
 import trypact.internal.Routines;
 
 /**
@@ -52,7 +51,7 @@ final class BatchRun<P> {
 
   /** Gives each claimed call its outcome, or throws to roll the transaction back. */
   private interface Run<P> {
-    void answer(Connection db, Interruptions interruptions, List<Call<P>> calls) throws Exception;
+    void answer(Connection db, Loan loan, List<Call<P>> calls) throws Exception;
   }
 
   private static final String OK = "{\"ok\": null}";
@@ -96,8 +95,7 @@ final class BatchRun<P> {
     try {
       return commit(batch.calls(), this::runFirst);
     } catch (DiscardedRun first) {
-      return commit(
-          first.claimed, (db, interruptions, calls) -> rerunAccepted(first, interruptions, calls));
+      return commit(first.claimed, (db, loan, calls) -> rerunAccepted(first, loan, calls));
     }
   }
 
@@ -111,11 +109,10 @@ final class BatchRun<P> {
 
   private Map<CallRequest, String> fenced(
       Connection db, Callbacks callbacks, List<CallRequest> requests, Run<P> run) throws Exception {
-    var interruptions = new Interruptions(db);
-    Connection lent = Routines.withoutCommit(interruptions.watched());
-    List<Call<P>> calls = claim(db, decode(requests, lent));
+    var loan = new Loan(db);
+    List<Call<P>> calls = claim(db, decode(requests, loan.connection));
     calls.forEach(call -> call.callbacks = callbacks);
-    run.answer(db, interruptions, calls);
+    run.answer(db, loan, calls);
     return end(db, calls);
   }
 
@@ -123,13 +120,12 @@ final class BatchRun<P> {
    * Throws a {@link DiscardedRun} after a refusal, unless that may follow from the error of another
    * call, such as a duplicate key in a shared INSERT. Then it fails the batch.
    */
-  private void runFirst(Connection db, Interruptions interruptions, List<Call<P>> calls)
-      throws Exception {
+  private void runFirst(Connection db, Loan loan, List<Call<P>> calls) throws Exception {
     boolean isTry = batch.first().is(Operation.TRY);
     // MySQL continues after a failed statement, whereas PostgreSQL aborts the transaction.
     boolean countsErrors = isTry && !Routines.isPostgres(db);
     long before = countsErrors ? rollbacks(db) : 0;
-    runHandler(interruptions, calls);
+    runHandler(loan, calls);
     if (calls.stream().noneMatch(Call::isRefused)) {
       return;
     }
@@ -146,8 +142,7 @@ final class BatchRun<P> {
   }
 
   /** Throws unless all accepted calls succeed again, because the refusals may depend on them. */
-  private void rerunAccepted(DiscardedRun first, Interruptions interruptions, List<Call<P>> calls)
-      throws Exception {
+  private void rerunAccepted(DiscardedRun first, Loan loan, List<Call<P>> calls) throws Exception {
     if (calls.size() < first.claimed.size()) {
       throw new IllegalStateException(
           "a call has expired or was answered elsewhere before the rerun");
@@ -155,7 +150,7 @@ final class BatchRun<P> {
     calls.forEach(call -> call.refusal = first.refusals.get(call.request));
     List<Call<P>> accepted = calls.stream().filter(call -> !call.isRefused()).toList();
     if (!accepted.isEmpty()) {
-      runHandler(interruptions, accepted);
+      runHandler(loan, accepted);
     }
     if (accepted.stream().anyMatch(Call::isRefused)) {
       throw new IllegalStateException(
@@ -163,12 +158,14 @@ final class BatchRun<P> {
     }
   }
 
-  private void runHandler(Interruptions interruptions, List<Call<P>> calls) throws Exception {
+  private void runHandler(Loan loan, List<Call<P>> calls) throws Exception {
     try (var bound = new ThreadScope(null, true, null).bind()) {
-      route.batch().runAll(calls);
+      try (loan) {
+        route.batch().runAll(calls);
+      }
       // This covers refusals too. After an unseen deadlock, the next routine fails, and MySQL's
       // shortest lock timeout outlasts the time limit of the coordinator's batches.
-      interruptions.checkSuccess();
+      loan.interruptions.checkSuccess();
       fence.transactions.flush();
     }
   }

@@ -53,7 +53,10 @@ public final class Call<P> {
     return payload;
   }
 
-  /** Returns the connection of the local transaction, which rejects commit and rollback. */
+  /**
+   * Returns the connection of the local transaction, which rejects commit and rollback. Other
+   * threads can use it only until the handler ends.
+   */
   public Connection connection() {
     return connection;
   }

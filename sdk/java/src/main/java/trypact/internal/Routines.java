@@ -1,7 +1,5 @@
 package trypact.internal;
 
-import java.lang.reflect.InvocationTargetException;
-import java.lang.reflect.Proxy;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
@@ -90,27 +88,5 @@ public final class Routines {
     } catch (SQLException lost) {
       failure.addSuppressed(lost);
     }
-  }
-
-  public static Connection withoutCommit(Connection connection) {
-    return (Connection)
-        Proxy.newProxyInstance(
-            Routines.class.getClassLoader(),
-            new Class<?>[] {Connection.class},
-            (proxy, method, arguments) -> {
-              String name = method.getName();
-              if (name.equals("close")) {
-                return null;
-              }
-              if (arguments == null && (name.equals("commit") || name.equals("rollback"))
-                  || name.equals("setAutoCommit") && (boolean) arguments[0]) {
-                throw new SQLException("a handler must not call " + name + "; the fence does that");
-              }
-              try {
-                return method.invoke(connection, arguments);
-              } catch (InvocationTargetException error) {
-                throw error.getCause();
-              }
-            });
   }
 }
