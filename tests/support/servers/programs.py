@@ -31,6 +31,17 @@ class Program(NamedTuple):
     advice: str = ""
 
 
+def _jdk(version: int) -> Program:
+    """Return a JDK of one version, from the system's packages or from conda-forge."""
+    folders = [
+        CACHE / f"jdk{version}/lib/jvm/bin",
+        *Path("/usr/lib/jvm").glob(f"*-{version}-*/bin"),
+        *Path("/Library/Java/JavaVirtualMachines").glob(f"*-{version}.*/Contents/Home/bin"),
+    ]
+    path = ":".join(map(str, folders))
+    return Program(("javac",), "", path, is_for_soak=True, advice=f"{_FROM_CONDA} --soak")
+
+
 # The key is also the marker of the tests that need the program.
 PROGRAMS = {
     "postgres": Program(("initdb",), "postgresql", ":".join([_PATH, *_POSTGRES_VERSIONS])),
@@ -66,6 +77,9 @@ PROGRAMS = {
     ),
     # Builds the library for Java, and fetches the jars of Kafka.
     "maven": Program(("mvn", "javac"), "default-jdk-headless maven"),
+    # The oldest and the newest supported JDK.
+    "jdk17": _jdk(17),
+    "jdk25": _jdk(25),
     "chromium": Program(("chromium",), "chromium"),
     "node": Program(("node", "npm"), "nodejs npm"),
     "go": Program(("go",), "golang-go", f"{_PATH}:/usr/local/go/bin"),
