@@ -44,6 +44,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   final Set<String> branchIds = new LinkedHashSet<>();
   String secret = "";
   String traceParent = ThreadScope.get().traceParent();
+  volatile Span span = Span.NONE;
   private final String xid;
   // The ids of a joined service begin with the id of its call, so they are unique in all services.
   private final String prefix;
@@ -135,7 +136,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
 
   /** Makes this the current transaction while the block runs, for example on another thread. */
   public <R, E extends Exception> R within(Block<R, E> block) throws E {
-    try (var bound = ThreadScope.get().within(this).bind()) {
+    try (var bound = ThreadScope.get().within(this).bind(span)) {
       return block.run(this);
     }
   }

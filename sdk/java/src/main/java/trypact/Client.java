@@ -1,5 +1,6 @@
 package trypact;
 
+import io.micrometer.observation.ObservationRegistry;
 import java.io.IOException;
 import java.net.ProxySelector;
 import java.net.http.HttpClient;
@@ -28,6 +29,7 @@ public final class Client {
     private Supplier<String> token = tokenOfEnvironment();
     private Duration deadline = Duration.ofSeconds(60);
     private Payloads payloads = Json.DEFAULT;
+    private Observer observer = Observer.NONE;
     // It follows no redirect, which could turn a request into a GET whose 200 confirms nothing.
     private final HttpClient.Builder http =
         HttpClient.newBuilder()
@@ -72,6 +74,18 @@ public final class Client {
       return this;
     }
 
+    /**
+     * Reports transactions, joined calls, handlers and batches to Micrometer. Spring Boot sets the
+     * application's registry.
+     *
+     * @param registry is called for each observation, so the registry may be created after the
+     *     client
+     */
+    public Builder observationRegistry(Supplier<ObservationRegistry> registry) {
+      observer = new MicrometerObserver(Objects.requireNonNull(registry, "registry"));
+      return this;
+    }
+
     /** Sets the certificates that the client trusts. */
     public Builder sslContext(SSLContext context) {
       http.sslContext(context);
@@ -94,6 +108,7 @@ public final class Client {
 
   final CoordinatorHttp coordinator;
   final Payloads payloads;
+  final Observer observer;
 
   /**
    * Reads TRYPACT_URL (by default that of `trypact dev`), and TRYPACT_TOKEN_FILE or else
@@ -113,6 +128,7 @@ public final class Client {
     coordinator =
         new CoordinatorHttp(url, settings.token, settings.deadline, settings.http.build(), null);
     payloads = settings.payloads;
+    observer = settings.observer;
   }
 
   public static Builder builder() {
@@ -240,6 +256,7 @@ public final class Client {
       outer.markUsed();
       return runJoined(outer, block);
     }
+    call.startSpan();
     R value = runJoined(call, block);
     call.complete();
     return value;
@@ -247,10 +264,10 @@ public final class Client {
 
   private static <R, E extends Exception> R runJoined(
       JoinedCall call, ActiveTransaction.Block<R, E> block) throws E {
-    try (var bound = new ThreadScope(call, false, call.traceParent).bind()) {
+    try (var bound = new ThreadScope(call, false, call.traceParent).bind(call.span)) {
       return block.run(call);
     } catch (Exception error) {
-      call.fail(error.toString());
+      call.fail(error);
       throw error;
     }
   }

@@ -38,7 +38,11 @@ public final class IncomingCall {
    */
   public static IncomingCall of(Client client, UnaryOperator<String> headers) {
     String traceParent = headers.apply(ActiveTransaction.TRACE_PARENT);
-    return new IncomingCall(JoinedCall.of(client, headers), traceParent);
+    JoinedCall joined = JoinedCall.of(client, headers);
+    if (joined != null) {
+      joined.startSpan();
+    }
+    return new IncomingCall(joined, traceParent);
   }
 
   public boolean isInTransaction() {
@@ -47,7 +51,8 @@ public final class IncomingCall {
 
   /** Makes the transaction the {@link Transaction#current} one of this thread, or else none. */
   public Binding bind() {
-    return new ThreadScope(joined, false, traceParent).bind()::close;
+    Span span = joined == null ? Span.NONE : joined.span;
+    return new ThreadScope(joined, false, traceParent).bind(span)::close;
   }
 
   /** Records that the request has reached its route, and that the route has returned normally. */
@@ -70,7 +75,7 @@ public final class IncomingCall {
     } else if (hasRouteReturned) {
       joined.completeUnused();
     } else {
-      joined.end();
+      joined.endWithoutReceipt();
     }
   }
 
@@ -90,7 +95,7 @@ public final class IncomingCall {
    */
   public void endWithException(Throwable error) {
     if (joined != null) {
-      joined.fail(error.toString());
+      joined.fail(error);
     }
   }
 

@@ -21,6 +21,7 @@ final class JoinedCall extends ActiveTransaction {
   private final String callerRunId;
   private volatile boolean isUsed;
   private volatile boolean hasFailed;
+  private volatile boolean isRefused;
 
   private JoinedCall(Client client, UnaryOperator<String> headers) {
     super(client, headers.apply(XID), headers.apply(CALL) + "/");
@@ -45,6 +46,10 @@ final class JoinedCall extends ActiveTransaction {
     return new JoinedCall(client, headers);
   }
 
+  void startSpan() {
+    span = client.observer.joinedCall(xid(), traceParent);
+  }
+
   boolean isSameCall(JoinedCall other) {
     return xid().equals(other.xid()) && id.equals(other.id);
   }
@@ -64,9 +69,13 @@ final class JoinedCall extends ActiveTransaction {
     }
     try {
       send(client.coordinator, receipt());
+      span.end("ok", null);
     } catch (TrypactException error) {
-      fail(error.getMessage());
+      fail(error.getMessage(), error);
       throw error;
+    } catch (OutcomeUnknown unknown) {
+      endFailedSpan(unknown);
+      throw unknown;
     }
   }
 
@@ -82,6 +91,13 @@ final class JoinedCall extends ActiveTransaction {
     } catch (TrypactException | OutcomeUnknown error) {
       Participant.LOG.log(DEBUG, "a route has left no receipt: " + error.getMessage());
     }
+    span.end("ok", null);
+  }
+
+  /** Ends a request whose response may come from a filter instead of its route. */
+  void endWithoutReceipt() {
+    end();
+    span.end("skipped", null);
   }
 
   private ObjectNode receipt() {
@@ -90,8 +106,13 @@ final class JoinedCall extends ActiveTransaction {
   }
 
   /** Cancels the transaction if this call has added to it, even if the caller ignores the error. */
-  void fail(String reason) {
+  void fail(Throwable error) {
+    fail(error.toString(), error);
+  }
+
+  private void fail(String reason, Throwable error) {
     end();
+    endFailedSpan(error);
     markFailed(reason, hasOpenWork() || hasSuccessfulCalls());
   }
 
@@ -115,6 +136,7 @@ final class JoinedCall extends ActiveTransaction {
       return;
     }
     hasFailed = true;
+    endFailedSpan(null);
     try {
       if (mustCancel) {
         String failure = CoordinatorHttp.shorten("in call " + id + ": " + reason);
@@ -123,6 +145,10 @@ final class JoinedCall extends ActiveTransaction {
     } catch (TrypactException | OutcomeUnknown error) {
       Participant.LOG.log(WARNING, xid() + " could not be rolled back: " + error.getMessage());
     }
+  }
+
+  private void endFailedSpan(Throwable error) {
+    span.end(isRefused ? "refused" : "error", isRefused ? null : error);
   }
 
   private void send(CoordinatorHttp sender, ObjectNode body) {
@@ -157,7 +183,14 @@ final class JoinedCall extends ActiveTransaction {
   @Override
   JsonNode sendTry(String path, ObjectNode body) {
     body.put("call_id", id).put("secret", secret);
-    return client.coordinator.repeat("PUT", xid(), path, body, "result");
+    try {
+      return client.coordinator.repeat("PUT", xid(), path, body, "result");
+    } catch (TrypactException.Cancelled cancelled) {
+      if (cancelled.code().equals("BRANCH_REFUSED")) {
+        isRefused = true;
+      }
+      throw cancelled;
+    }
   }
 
   @Override

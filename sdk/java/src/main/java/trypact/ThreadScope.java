@@ -37,6 +37,16 @@ record ThreadScope(
     return previous == NONE ? CURRENT::remove : () -> CURRENT.set(previous);
   }
 
+  /** Binds this scope together with a span. */
+  Bound bind(Span span) {
+    Bound traced = span.bind();
+    Bound bound = bind();
+    return () -> {
+      bound.close();
+      traced.close();
+    };
+  }
+
   ThreadScope with(ExplicitId id) {
     return new ThreadScope(transaction, isHandler, traceParent, id, isOptional, enclosingCall);
   }

@@ -6,6 +6,8 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Objects;
+import java.util.function.Supplier;
 import trypact.TrypactException.Cancelled;
 
 /** A transaction of an initiator: one-shot with {@link #execute}, interactive with {@link #run}. */
@@ -34,7 +36,9 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   // because the xid may belong to a transaction with other content, which a rollback would cancel.
   private int possibleBegins;
   private boolean isEnding;
-  private String rollbackReason = "the initiator has not committed";
+  private boolean hasExplicitTraceParent;
+  // The exception that has left `run`, or null.
+  private Exception failure;
 
   Transaction(Client client, String name, String xid) {
     super(client, xid, "");
@@ -161,9 +165,13 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     return this;
   }
 
-  /** Sets the W3C traceparent; by default that of the request or the handler's call. */
+  /**
+   * Sets the W3C traceparent; by default that of the transaction's span, or without a tracer that
+   * of the request or the handler's call.
+   */
   public Transaction traceParent(String traceParent) {
     this.traceParent = traceParent;
+    hasExplicitTraceParent = true;
     return this;
   }
 
@@ -196,7 +204,8 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     var fields = Arrays.stream(branches).map(branch -> branch.encode(client.payloads)).toList();
     rejectNesting();
     ObjectNode body = options.deepCopy().putPOJO("branches", fields);
-    return new Outcome(put("", body, "xid"), client.payloads);
+    startSpan();
+    return decide(() -> put("", body, "xid"));
   }
 
   /**
@@ -206,13 +215,14 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
    * @return the block's value, and only if the transaction is confirmed
    */
   public <R, E extends Exception> R run(Block<R, E> block) throws E {
+    ensureSpan();
     try (this) {
       try (var bound = ThreadScope.get().withOptional(false).bind()) {
         R value = within(block);
         commit();
         return value;
       } catch (Exception error) {
-        rollbackReason = error.toString();
+        failure = error;
         throw error;
       }
     }
@@ -234,8 +244,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     start();
     isEnding = true;
     try {
-      return new Outcome(
-          client.coordinator.repeat("POST", xid(), "/commit", body, "xid"), client.payloads);
+      return decide(() -> client.coordinator.repeat("POST", xid(), "/commit", body, "xid"));
     } catch (TrypactException rejected) {
       isEnding = rejected instanceof Cancelled;
       throw rejected;
@@ -252,15 +261,42 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   public synchronized void close() {
     end();
     if (possibleBegins > 0 && !isEnding) {
-      rollback(client.coordinator.brief(), rollbackReason);
+      String reason = Objects.toString(failure, "the initiator has not committed");
+      rollback(client.coordinator.brief(), reason);
     }
+    TransactionResult.ofError(failure).end(span, failure);
   }
 
   private synchronized Outcome rollback(CoordinatorHttp sender, String reason) {
     end();
     isEnding = true;
     ObjectNode body = Json.MAPPER.createObjectNode().put("reason", CoordinatorHttp.shorten(reason));
-    return new Outcome(sender.repeat("POST", xid(), "/rollback", body, "xid"), client.payloads);
+    return decide(() -> sender.repeat("POST", xid(), "/rollback", body, "xid"));
+  }
+
+  /** Sends a request for the decision, and ends the span with its result. */
+  private Outcome decide(Supplier<JsonNode> request) {
+    try {
+      JsonNode answer = request.get();
+      TransactionResult.ofAnswer(answer).end(span, failure);
+      return new Outcome(answer, client.payloads);
+    } catch (RuntimeException error) {
+      TransactionResult.ofError(error).end(span, error);
+      throw error;
+    }
+  }
+
+  private synchronized void ensureSpan() {
+    if (span == Span.NONE) {
+      startSpan();
+    }
+  }
+
+  private void startSpan() {
+    span = client.observer.transaction(options.path("name").asText(), xid());
+    if (!hasExplicitTraceParent && span.traceParent() != null) {
+      traceParent = span.traceParent();
+    }
   }
 
   @Override
@@ -315,6 +351,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
 
   private void countBegin() {
     rejectNesting();
+    ensureSpan();
     possibleBegins++;
   }
 
@@ -335,7 +372,13 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   private JsonNode put(String path, ObjectNode body, String expected) {
-    return client.coordinator.traced(traceParent).repeat("PUT", xid(), path, body, expected);
+    try {
+      return client.coordinator.traced(traceParent).repeat("PUT", xid(), path, body, expected);
+    } catch (Cancelled cancelled) {
+      // The block may catch this exception, and no rollback follows a refused first Try.
+      TransactionResult.ofError(cancelled).end(span, cancelled);
+      throw cancelled;
+    }
   }
 
   private void rejectNesting() {

@@ -1,5 +1,6 @@
 package trypact.spring;
 
+import io.micrometer.observation.ObservationRegistry;
 import java.util.List;
 import javax.net.ssl.SSLContext;
 import javax.sql.DataSource;
@@ -18,9 +19,12 @@ import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Lazy;
+import org.springframework.core.Ordered;
+import org.springframework.core.annotation.Order;
 import org.springframework.core.env.ConfigurableEnvironment;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.util.ClassUtils;
+import org.springframework.util.function.SingletonSupplier;
 import org.springframework.web.servlet.handler.MappedInterceptor;
 import trypact.Client;
 import trypact.Participant;
@@ -189,6 +193,19 @@ public class TrypactAutoConfiguration {
       return ClassUtils.isPresent(BootRequestFactories.BUILDER, context.getClassLoader())
           ? new RestPropagation(services, new BootRequestFactories(context, services)::create)
           : new RestPropagation(services);
+    }
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnClass(name = "io.micrometer.observation.ObservationRegistry")
+  static class Micrometer {
+    /** Gets the registry at its first use, because its handlers may depend on the client. */
+    @Bean
+    @Order(Ordered.HIGHEST_PRECEDENCE) // so that the application's configurers can replace it
+    ClientConfigurer trypactObservations(ObjectProvider<ObservationRegistry> registries) {
+      var registry =
+          SingletonSupplier.of(() -> registries.getIfUnique(() -> ObservationRegistry.NOOP));
+      return client -> client.observationRegistry(registry);
     }
   }
 
