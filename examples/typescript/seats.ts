@@ -5,8 +5,9 @@ import pg from "pg";
 import { Participant, Refuse } from "trypact";
 
 const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
-// Without a listener, an idle connection that is lost ends the process.
+// Without these listeners, a lost connection ends the process. A Participant adds its own.
 pool.on("error", (error) => console.error(error.message));
+pool.on("connect", (client) => client.on("error", () => {}));
 await pool.query(`
   CREATE TABLE IF NOT EXISTS shows (name text PRIMARY KEY, free int NOT NULL, held int NOT NULL);
   INSERT INTO shows VALUES ('hamlet', 500, 0) ON CONFLICT DO NOTHING`);

@@ -4,7 +4,13 @@ import mysql from "mysql2/promise";
 import pg from "pg";
 import { Participant } from "trypact";
 
-import { isPostgres, serve, update, url } from "./stock.js";
+import { isPostgres, postgresPool, serve, update, url } from "./stock.js";
+
+export function openPools() {
+  const requestPool = postgresPool();
+  const shop = new Participant(new pg.Pool({ connectionString: url }));
+  return { requestPool, shop };
+}
 
 // "wrapped" is wrong: an ORM around the lent connection sends its own BEGIN and COMMIT.
 if (isPostgres) {

@@ -2,6 +2,7 @@
 
 import "./drivers.js";
 import "./drizzle.js";
+import "./existing-code.js";
 import "./kysely.js";
 import "./locks.js";
 import "./prisma.js";

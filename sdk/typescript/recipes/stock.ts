@@ -13,8 +13,8 @@ export const listeners = new Map<string, Participant<unknown>["listener"]>();
 
 export function postgresPool() {
   return new pg.Pool({ connectionString: url })
-    .on("error", ignore)
-    .on("connect", (client) => client.on("error", ignore));
+    .on("error", (error) => console.error(error.message)) // for idle connections
+    .on("connect", (client) => client.on("error", () => {})); // in use: its next query fails
 }
 
 /** Returns a pool for a participant with Drizzle or Kysely. */

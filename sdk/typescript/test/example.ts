@@ -69,12 +69,6 @@ export function subscribe(mail: Participant<pg.PoolClient>) {
   });
 }
 
-export function openPools(url: string) {
-  const requestPool = new pg.Pool({ connectionString: url });
-  const shop = new Participant(new pg.Pool({ connectionString: url }));
-  return { requestPool, shop };
-}
-
 export async function buy() {
   await client.run("order", { xid: "order-16" }, async (tx) => {
     const cents = await tx.try({ action: "stock.hold", payload: "tea" });

@@ -7,8 +7,10 @@ import asyncio
 import json
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 
+import pymysql
 import pytest
 from trypact._enums import Kind
 from trypact._protocol.signatures import key_of
@@ -19,7 +21,7 @@ from trypact.testing._conformance_suite.http_target import HttpTarget
 from trypact.testing._conformance_suite.report import CaseStatus
 from trypact.testing._probes import OUTSIDE_THE_FENCE
 
-from tests.sdk.languages.builds import TS_LIBRARY, start_typescript_recipes
+from tests.sdk.languages.builds import TS_EXAMPLE, TS_LIBRARY, TS_RECIPES, start_typescript_recipes
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction, judge
 from tests.support.language_services import Service, connect, execute, install_fence
 from tests.support.lock_conflicts import deadlock
@@ -335,3 +337,48 @@ def test_recipes_have_at_most_ten_lines() -> None:
     blocks = re.findall(r"(?ms)^```ts\n(.*?)^```", section)
 
     assert max(block.count("\n") for block in blocks) <= 10
+
+
+def test_service_survives_the_loss_of_its_idle_connections(service: Service) -> None:
+    """Starts its own process, so that no other test gets a lost connection."""
+    url = service.database_url
+    if is_postgres(service):
+        sessions = "SELECT pid FROM pg_stat_activity WHERE datname = current_database()"
+        kill = "SELECT pg_terminate_backend({})"
+    else:
+        sessions = "SELECT id FROM information_schema.processlist WHERE db = DATABASE()"
+        kill = "KILL {}"
+
+    def all_succeed(service: Service) -> bool:
+        actions = [action_of(service, name) for name in RECIPES]
+        return all(action.call("try", action.add_item()) == OK for action in actions)
+
+    with connect(url) as run:
+        earlier = set(run(sessions))
+        with start_typescript_recipes(url, "http://127.0.0.1:1") as victim:
+            assert all_succeed(victim)
+
+            for (session,) in set(run(sessions)) - earlier:
+                with suppress(pymysql.OperationalError):  # The session has ended already.
+                    run(kill.format(session))
+
+            wait_until(lambda: all_succeed(victim))
+
+
+@pytest.mark.reads_repository
+def test_readme_shows_each_listener_of_the_tested_recipes() -> None:
+    readme = (TS_LIBRARY / "README.md").read_text()
+    lines = [line for file in TS_RECIPES.glob("*.ts") for line in file.read_text().splitlines()]
+    listeners = [line.strip() for line in lines if ".on(" in line]
+
+    assert listeners
+    assert [line for line in listeners if line not in readme] == []
+
+
+@pytest.mark.reads_repository
+def test_each_shown_pg_pool_has_error_listeners_or_belongs_to_a_participant() -> None:
+    for file in (TS_LIBRARY / "README.md", *TS_EXAMPLE.glob("*.ts"), *TS_EXAMPLE.glob("*/*.ts")):
+        text = file.read_text()
+        for name in re.findall(r"(\w+) = new pg\.Pool", text):
+            has_listeners = all(f'{name}.on("{event}"' in text for event in ("error", "connect"))
+            assert has_listeners or f"new Participant({name}" in text, (file.name, name)

@@ -4,8 +4,10 @@ The wrong code must leave wrong data although trypact raises no error, and the r
 """
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,8 +24,9 @@ from trypact import Call, counter, fence, saga, tcc
 from trypact._call import Answer, IncomingCall, Ok
 from trypact.testing import Environment
 
-from tests.support.calls import answer_one
+from tests.support.calls import answer_many, answer_one
 from tests.support.django_stock import add_database, configure
+from tests.support.language_services import execute
 from tests.support.pages import sections
 from tests.support.servers.redis import RedisServer
 from tests.support.waiting import SECONDS_MAX, wait_until
@@ -34,6 +37,7 @@ OUTSIDE_WRITE = "Writes outside a handler"
 API_CALL = "API calls without an ExternalFence"
 WHOLE_ROW = "Saves of a whole row"
 EARLY_RELEASE = "Locks that end before the commit"
+REQUEST_STATE = "Request state in a handler"
 
 
 @dataclass
@@ -50,6 +54,14 @@ class Account(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
     name: Mapped[str]
     cents: Mapped[int]
+
+
+class Item(Base):
+    __tablename__ = "item"
+    tenant: Mapped[str] = mapped_column(primary_key=True)
+    free: Mapped[int] = mapped_column(default=10)
+    version: Mapped[int] = mapped_column(default=1)
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012 - SQLAlchemy declares its type
 
 
 ORDERS = sa.Table(
@@ -111,7 +123,14 @@ def wallet_of(engine: Engine) -> trypact.Participant:
 def test_all_code_of_the_page_is_run() -> None:
     with_code = [heading for heading in PAGE if PAGE[heading]]
 
-    assert with_code == [UNLOCKED_READ, OUTSIDE_WRITE, API_CALL, WHOLE_ROW, EARLY_RELEASE]
+    assert with_code == [
+        UNLOCKED_READ,
+        OUTSIDE_WRITE,
+        API_CALL,
+        WHOLE_ROW,
+        EARLY_RELEASE,
+        REQUEST_STATE,
+    ]
 
 
 def debit_twice(engine: Engine, debit: Callable[[Call[Payment], Session], None]) -> list[Answer]:
@@ -282,3 +301,87 @@ def test_debit_is_undone_only_when_a_view_saves_the_whole_row(
     connections[alias].close()
 
     assert read(sqlite, "SELECT name, cents FROM account") == [("Grace", cents)]
+
+
+def tenant_handler(version: str, pieces: int) -> Callable[[Call[str], Session], None]:
+    """Return the page's handler, around code whose filter turns itself off without a tenant."""
+    current_tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
+
+    def take(session: Session, sku: str) -> None:
+        tenant = current_tenant.get() or Item.tenant
+        for item in session.scalars(sa.select(Item).where(Item.tenant == tenant)):
+            item.free -= pieces
+
+    names = {"contextmanager": contextmanager, "Iterator": Iterator, "take": take}
+    return run_code(REQUEST_STATE, version, current_tenant=current_tenant, **names)["reserve"]
+
+
+def shop_with_two_tenants(engine: Engine) -> trypact.Participant:
+    with engine.begin() as connection:
+        connection.execute(sa.insert(Item), [{"tenant": "acme"}, {"tenant": "bolt"}])
+    return trypact.Participant("shop", fence=fence.SqlAlchemyFence(engine))
+
+
+@pytest.mark.parametrize(("version", "others_free"), [("wrong", 7), ("right", 10)])
+def test_order_takes_the_stock_of_another_tenant_only_without_the_recipe(
+    sqlite: Engine, version: str, others_free: int
+) -> None:
+    shop = shop_with_two_tenants(sqlite)
+
+    @shop.tcc("reserve")
+    class Reserve:
+        try_ = staticmethod(tenant_handler(version, 1))
+        confirm = staticmethod(tenant_handler(version, 2))
+        cancel = staticmethod(tenant_handler(version, -1))
+
+    order = [tcc("shop.reserve", "tea"), tcc("wallet.pay", {"cents": 60}, after=["reserve"])]
+    with Environment([shop, wallet_of(sqlite)]) as env:
+        env.execute("paid", order, metadata={"tenant": "acme"})
+        with pytest.raises(trypact.TransactionCancelled):
+            env.execute("unpaid", order, metadata={"tenant": "acme"})
+        env.run_until_idle()
+
+    assert read(sqlite, "SELECT free FROM item ORDER BY tenant") == [(7,), (others_free,)]
+
+
+def test_tenant_recipe_separates_the_calls_of_a_batch(sqlite: Engine) -> None:
+    shop = shop_with_two_tenants(sqlite)
+    reserve = tenant_handler("right", 1)
+
+    @shop.message("take")
+    @trypact.batch_handler
+    def take_all(calls: Sequence[Call[str]], session: Session) -> None:
+        assert len(calls) == 3
+        for call in calls:
+            reserve(call, session)
+
+    operation = ("shop.take", trypact.Kind.MESSAGE, trypact.Operation.DELIVER)
+    calls = [
+        IncomingCall(f"order-{n}", "b", *operation, payload=b'"tea"', metadata={"tenant": tenant})
+        for n, tenant in enumerate(["acme", "bolt", "acme"])
+    ]
+    answer_many(shop, calls)
+
+    assert read(sqlite, "SELECT free FROM item ORDER BY tenant") == [(8,), (9,)]
+
+
+@pytest.mark.parametrize(("is_locked", "row"), [(False, (10, 6)), (True, (9, 2))])
+def test_version_conflicts_cancel_an_order_only_without_a_row_lock(
+    postgres: Engine, postgres_url: str, is_locked: bool, row: tuple[int, int]
+) -> None:
+    shop = shop_with_two_tenants(postgres)
+    rival = (
+        "UPDATE item SET version = version + 1"
+        " WHERE tenant IN (SELECT tenant FROM item FOR UPDATE SKIP LOCKED)"
+    )
+
+    @shop.saga("take", compensation=False)
+    def take(call: Call[str], session: Session) -> None:
+        session.get_one(Item, call.request, with_for_update=is_locked).free -= 1
+        execute(postgres_url, rival)
+
+    outcome = nullcontext() if is_locked else pytest.raises(trypact.TransactionCancelled)
+    with Environment([shop]) as env, outcome:
+        env.execute("order", [saga("shop.take", "acme")])
+
+    assert read(postgres, "SELECT free, version FROM item WHERE tenant = 'acme'") == [row]

@@ -233,6 +233,7 @@ func main() {
 	serveWrongWays(ownDB, dialect)
 	serveLocks(ownDB, dialect)
 	serveBatches(db, dialect)
+	serveTenants(db, dialect)
 	serveSQLAndGormCarts(orm, dialect)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
 	log.Print("listening on ", listener.Addr())

@@ -56,7 +56,13 @@ public final class Shop {
 
   @Configuration
   @EnableTransactionManagement
-  @Import({TransactionGuard.class, Stocks.class, Locks.class, Locks.Accounts.class})
+  @Import({
+    TransactionGuard.class,
+    Stocks.class,
+    Locks.class,
+    Locks.Accounts.class,
+    ExistingCode.class
+  })
   static class Beans {
     @Bean
     DataSource pool() {
@@ -71,7 +77,9 @@ public final class Shop {
       var jpa = new LocalContainerEntityManagerFactoryBean();
       jpa.setDataSource(pool());
       jpa.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
-      jpa.setManagedTypes(PersistenceManagedTypes.of(Stocks.Stock.class.getName()));
+      jpa.setManagedTypes(
+          PersistenceManagedTypes.of(
+              Stocks.Stock.class.getName(), ExistingCode.Item.class.getName()));
       return jpa;
     }
 
@@ -130,6 +138,7 @@ public final class Shop {
     shop.serveDecisions();
     shop.serveCaughtErrors();
     shop.beans.getBean(Locks.class).serve(shop.server);
+    shop.beans.getBean(ExistingCode.class).serve(shop.server);
     for (String way : List.of("no-transaction", "no-work", "no-commit", "swallowed-error", "own")) {
       shop.serve(way, new Participant(CLIENT, shop.handwritten(way)), Shop::update);
     }
