@@ -119,6 +119,7 @@ type Branch struct {
 	// Delay postpones a message or notice after the decision.
 	Delay time.Duration
 	// Pivot marks the saga step that cannot be compensated, so that its answer is the decision.
+	// Without a Kind, it is a saga step that runs after all tcc and saga branches listed before it.
 	Pivot bool
 	// AttemptsMax is the number of failed calls after which a Try or a notice is given up.
 	AttemptsMax int

@@ -27,20 +27,27 @@ var transientStatuses = []uint64{4, 8, 14}
 
 // failureOf returns the answer to a failed call.
 func failureOf(err error) string {
-	code := "handler_failed"
-	switch {
-	case errors.Is(err, errNoHandler):
-		return `{"error": "no_handler"}`
-	case errors.Is(err, errDatabase):
-		return `{"error": "database_unavailable"}`
-	case errors.Is(err, errRoutines):
-		return `{"error": "outdated_routines"}`
-	case isTransient(err):
-		code = "participant_error"
+	code := failureCode(err)
+	if code != "handler_failed" && code != "participant_error" {
+		return fmt.Sprintf(`{"error": %q}`, code)
 	}
 	fields := fmt.Sprintf(`"error": %q, "exception": %q`, code, strings.Join(classes(err), ":"))
 	details, _ := json.Marshal(detailsOf(err))
 	return fmt.Sprintf(`{%s, "exception_details": %s}`, fields, details)
+}
+
+func failureCode(err error) string {
+	switch {
+	case errors.Is(err, errNoHandler):
+		return "no_handler"
+	case errors.Is(err, errDatabase):
+		return "database_unavailable"
+	case errors.Is(err, errRoutines):
+		return "outdated_routines"
+	case isTransient(err):
+		return "participant_error"
+	}
+	return "handler_failed"
 }
 
 // classes returns the types of an error and of those that it wraps, with a database's code. The

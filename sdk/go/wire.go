@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"strings"
 	"time"
 )
@@ -26,7 +27,10 @@ func (r Request) toWire() (wireRequest, error) {
 		return wireRequest{}, err
 	}
 	request := wireRequest{Name: r.Name, TimeoutMs: timeoutMs, Labels: r.Labels, Metadata: r.Metadata}
-	for _, branch := range r.Branches {
+	for i, branch := range r.Branches {
+		if branch.Pivot && branch.Kind == "" {
+			branch = branch.asStepAfter(r.Branches[:i])
+		}
 		converted, err := branch.toWire()
 		if err != nil {
 			return wireRequest{}, err
@@ -34,6 +38,18 @@ func (r Request) toWire() (wireRequest, error) {
 		request.Branches = append(request.Branches, converted)
 	}
 	return request, nil
+}
+
+// asStepAfter returns a saga step that also runs after the tcc and saga branches among earlier.
+func (b Branch) asStepAfter(earlier []Branch) Branch {
+	b.Kind = KindSaga
+	b.After = slices.Clone(b.After)
+	for _, other := range earlier {
+		if id := other.defaultID(); !other.isDelivery() && !slices.Contains(b.After, id) {
+			b.After = append(b.After, id)
+		}
+	}
+	return b
 }
 
 type wireBranch struct {

@@ -2,6 +2,7 @@
 
 import { Refuse } from "./answers.js";
 import { type ArrivedCall, type Call, forApplication, type Operation } from "./call.js";
+import { refuseAsNoPivot } from "./local-pivot.js";
 import { checkDuration, checkOptions, warnOfSpelling } from "./options.js";
 import { type Kind, participantOf } from "./transaction.js";
 
@@ -30,6 +31,8 @@ export type MessageAction<C, P> = Action<C, P, "deliver"> & {
 export interface Route<C> {
   handle: Handler<C, any>;
   parse?: (payload: any) => unknown;
+  /** Whether this is the Try of a local pivot. */
+  isLocalPivot?: boolean;
 }
 
 /** An action in the request with which an instance registers. */
@@ -56,7 +59,7 @@ export class Actions<C> {
   readonly #declared = new Map<string, Map<string, WireAction>>();
   #isFrozen = false;
 
-  add(name: string, kind: Kind, action: AnyAction<C>): void {
+  add(name: string, kind: Kind, action: AnyAction<C>, operations = OPERATIONS[kind]): void {
     if (this.#isFrozen) {
       throw new TypeError(
         `trypact: ${name} is added after register, so the coordinator would not call it; add ` +
@@ -69,8 +72,8 @@ export class Actions<C> {
           "lower-case letters, digits and underscores",
       );
     }
-    checkAction(name, kind, action);
-    for (const operation of OPERATIONS[kind]) {
+    checkAction(name, operations, action);
+    for (const operation of operations) {
       const route = `${name} ${kind} ${operation}`;
       const handle = action[operation];
       if (this.#routes.has(route) || typeof handle !== "function") {
@@ -79,6 +82,19 @@ export class Actions<C> {
       this.#routes.set(route, { handle: handle.bind(action), parse: action.parse?.bind(action) });
     }
     this.#declare(name, kind, action);
+  }
+
+  addLocalPivot(name: string, action: AnyAction<C>): void {
+    // A class may have a method `cancel` for another purpose.
+    if (Object.getPrototypeOf(action) === Object.prototype && (action.confirm || action.cancel)) {
+      throw new TypeError(
+        `trypact: the local pivot ${name} needs only try; remove confirm and cancel`,
+      );
+    }
+    this.add(name, "saga", action, ["try"]);
+    this.#routes.get(`${name} saga try`)!.isLocalPivot = true;
+    // The fence runs this handler only for a Try that an earlier release has served as a saga step.
+    this.#routes.set(`${name} saga cancel`, { handle: refuseAsNoPivot });
   }
 
   routeOf({ action, kind, operation }: ArrivedCall): Route<C> | undefined {
@@ -125,10 +141,10 @@ export async function parsed<T extends ArrivedCall>(route: Route<any>, call: T):
   }
 }
 
-function checkAction(name: string, kind: Kind, action: AnyAction<any>): void {
+function checkAction(name: string, operations: Operation[], action: AnyAction<any>): void {
   const place = `the action ${name}`;
-  const allowed: string[] = [...OPERATIONS[kind], "parse", "callTimeoutMs"];
-  if (OPERATIONS[kind].includes("deliver")) allowed.push("topics");
+  const allowed: string[] = [...operations, "parse", "callTimeoutMs"];
+  if (operations.includes("deliver")) allowed.push("topics");
   // Handlers may use further methods of their object, and the fields of their class.
   if (Object.getPrototypeOf(action) === Object.prototype) {
     const values = Object.entries(action).filter(([, value]) => typeof value !== "function");

@@ -109,11 +109,14 @@ export class CallRequest {
   /** Whether the call lacks the fields that trypact_ok reads, unlike trypact_ok_fields. */
   readonly isOrdinary: boolean;
   readonly #fields: WireFields;
+  readonly #body: string;
+  #areInputsTaken = false;
 
   /** Throws if the body is not a JSON object. */
   constructor(body: string, traceparent: string | undefined) {
     const { shared_results = [], metadata, payload, ...fields } = parse(body) as WireCall;
     this.#fields = fields;
+    this.#body = body;
     this.isForFence = FOR_FENCE.some((name) => name === fields.operation);
     this.isSkip = fields.operation === "skip";
     this.participant = this.isForFence ? `${fields.participant}` : participantOf(fields.action);
@@ -139,6 +142,15 @@ export class CallRequest {
         convert(sharedResult(results, branchId, fields.branch_id)),
       hasResultOf: (branchId) => results.has(branchId),
     };
+  }
+
+  /** Returns the inputs for one run of the handler, without the changes of an earlier run. */
+  takeInputs(): Pick<WireCall, "payload" | "metadata"> {
+    const { payload, metadata } = this.#areInputsTaken
+      ? (parse(this.#body) as WireCall)
+      : this.call;
+    this.#areInputsTaken = true;
+    return { payload, metadata };
   }
 
   get occasion(): Occasion {

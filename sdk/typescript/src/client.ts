@@ -7,7 +7,7 @@ import { signalOf } from "./interactive.js";
 import { checkDuration, checkOptions, checkParticipants } from "./options.js";
 import { incomingCallOf, type IncomingRequest } from "./propagation.js";
 import { scope } from "./run.js";
-import { type Branch, decodeTransaction, encodeBranch, type Transaction } from "./transaction.js";
+import { type Branch, decodeTransaction, encodeBranches, type Transaction } from "./transaction.js";
 
 export interface TransactionOptions extends RequestOptions {
   /** The idempotency key; generated if missing. */
@@ -72,7 +72,7 @@ export class Client {
     if (!branches.length) throw new TypeError("trypact: execute needs at least one branch");
     checkOptions("execute", options, TRANSACTION_OPTIONS);
     const { xid, start, signal, traceparent } = startOf(name, options);
-    const body = { ...start, branches: branches.map(encodeBranch) };
+    const body = { ...start, branches: encodeBranches(branches) };
     const sending = { signal, traceparent };
     return decodeTransaction(await this.#coordinator.send("PUT", [xid], body, sending));
   }

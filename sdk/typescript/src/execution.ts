@@ -10,6 +10,7 @@ import { type Fence, isLockTimeout, ROUTINES_VERSION, type Session } from "./fen
 import { DOUBTFUL_RUNS_MAX, DoubtfulAnswer } from "./interruptions.js";
 import { type HandlerRun, Interruptions, prepareRun } from "./interruptions.js";
 import { parse, stringifyResult } from "./json.js";
+import { refuseAsNoPivot, runOrGiveUp } from "./local-pivot.js";
 import { Locked } from "./lock-waits.js";
 import type { Log } from "./log.js";
 import { scope } from "./run.js";
@@ -51,20 +52,29 @@ export class Execution<C> {
   async answer(): Promise<string | null> {
     const { fence, request } = this;
     if (request.isSkip) await this.#skip();
+    // A replay never gives up, because its transaction is already confirmed.
+    const mayGiveUp = this.route.isLocalPivot && request.isOrdinary;
     try {
-      const firstRun = (wait: LockWait) => this.#transact({ number: 1, wait });
-      const answer = await fence.lockWaits.limit(request.call, firstRun);
+      const answer = mayGiveUp
+        ? await runOrGiveUp(request.call, this.#run, () => this.#hasRun, this.log)
+        : await this.#run();
       if (!this.#hasRun || fence.isPool) return answer;
       return await fence.checkCommit(request.occasion, this.#enter);
     } catch (error) {
       if (error instanceof Refuse) return this.#refuse(error);
       // The fence keeps a refusal, which would block a step after the pivot for good.
-      if (!(error instanceof ResultTooLarge) || request.hasNoCancel) throw error;
+      if (!(error instanceof ResultTooLarge) || (request.hasNoCancel && !mayGiveUp)) throw error;
       // A repetition would return the same result, so this is a refusal.
       this.log(`trypact: ${request.call.action} has failed in ${request.call.xid}`, error);
       return this.#refuse(new Refuse(`RESULT_TOO_LARGE: ${error.message}`, true));
     }
   }
+
+  readonly #run = () => {
+    this.#hasRun = false;
+    const firstRun = (wait: LockWait) => this.#transact({ number: 1, wait });
+    return this.fence.lockWaits.limit(this.request.call, firstRun);
+  };
 
   readonly #enter = (session: Session<C>) => session.call("trypact_enter", this.#call);
 
@@ -127,10 +137,16 @@ export class Execution<C> {
   /** Returns the handler's result, unless the handler has caught a deadlock or a lock timeout. */
   async #runHandler(session: Session<C>, callbacks: Callbacks, run: HandlerRun) {
     const { route } = this;
-    const { call } = this.request;
+    const { call, hasNoCancel } = this.request;
+    if (route.isLocalPivot && !hasNoCancel) refuseAsNoPivot();
     const tryResult = async (convert = (result: any) => result) =>
       convert(parse(`${await session.call("trypact_try_result", this.#call)}`));
-    const argument = { ...call, tryResult, afterTransaction: callbacks.add };
+    const argument = {
+      ...call,
+      ...this.request.takeInputs(),
+      tryResult,
+      afterTransaction: callbacks.add,
+    };
     const handle = async (db: C) => route.handle(db, await parsed(route, argument));
     const handler = { isHandler: true, traceparent: call.traceparent };
     const postgresLimitMs = await prepareRun(session, run, call.timeoutMs);

@@ -4,7 +4,7 @@ import { parse, stringify } from "./json.js";
 import { checkOptions, checkParticipants } from "./options.js";
 import type { IncomingCall } from "./propagation.js";
 import { DECLARATION_REMEDY, freeId, Run, scope, shorten } from "./run.js";
-import { type Branch, decodeTransaction, encodeBranch, isDelivery } from "./transaction.js";
+import { type Branch, decodeTransaction, encodeBranch, isDelivery, verbOf } from "./transaction.js";
 import type { Transaction, WireBranch, WireTransaction } from "./transaction.js";
 
 // A rollback only saves time, because the deadline has the same effect.
@@ -256,8 +256,4 @@ export class JoinedCall extends ActiveTransaction {
 export function signalOf(method: string, options: RequestOptions): AbortSignal | undefined {
   checkOptions(method, options, ["signal"]);
   return options.signal;
-}
-
-function verbOf({ action, topic }: Branch): string {
-  return (action ?? topic ?? "").split(".").at(-1)!;
 }

@@ -83,6 +83,18 @@ export class Participant<C> {
     this.#actions.add(name, "saga", action);
   }
 
+  /**
+   * Serves an action whose local commit decides the transaction, such as saving an order. It needs
+   * no Cancel, because its writes are committed if and only if the transaction is confirmed. Its
+   * branch needs `pivot: true`; a branch that could be cancelled is refused before `try` runs.
+   *
+   * The handler must have no effect outside of its `db`, because a handler that keeps failing
+   * cancels the transaction.
+   */
+  localPivot<P>(name: string, action: Action<C, P, "try">): void {
+    this.#actions.addLocalPivot(name, action);
+  }
+
   /** Serves an action that receives messages or notices after the decision. */
   message<P>(name: string, action: MessageAction<C, P>): void {
     this.#actions.add(name, "message", action);

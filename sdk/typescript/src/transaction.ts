@@ -38,7 +38,10 @@ export interface Branch {
   on?: "confirm" | "cancel" | "any";
   /** Delays a message or notice after the decision. */
   delayMs?: number;
-  /** Marks a saga step that cannot be compensated, so that its answer decides the transaction. */
+  /**
+   * Marks a saga step that cannot be compensated, so that its answer decides the transaction.
+   * Without a `kind`, it is a saga step that runs after all tcc and saga branches listed before it.
+   */
   pivot?: boolean;
   /** The number of failed calls after which a Try or a notice is given up. */
   attemptsMax?: number;
@@ -112,6 +115,22 @@ export function encodeBranch(branch: Branch): WireBranch {
   checkDuration("retryForMs", branch.retryForMs);
   const names = Object.entries(WIRE_NAMES) as [keyof Branch, string][];
   return Object.fromEntries(names.map(([name, wireName]) => [wireName, branch[name]]));
+}
+
+/** Returns the branches of a one-shot transaction as the coordinator reads them. */
+export function encodeBranches(branches: readonly Branch[]): WireBranch[] {
+  return branches.map((branch, index) => {
+    const encoded = encodeBranch(branch);
+    if (!branch.pivot || branch.kind) return encoded;
+    const earlier = branches.slice(0, index).filter((other) => !isDelivery(other));
+    const ids = earlier.map((other) => other.id ?? verbOf(other));
+    return { ...encoded, kind: "saga", after: [...new Set([...(branch.after ?? []), ...ids])] };
+  });
+}
+
+/** Returns the default id of a branch. */
+export function verbOf({ action, topic }: Branch): string {
+  return (action ?? topic ?? "").split(".").at(-1)!;
 }
 
 export function decodeTransaction(wire: WireTransaction): Transaction {

@@ -20,6 +20,9 @@ final class Actions {
 
     /** Returns the class of the application's function. */
     Class<?> applicationClass() {
+      if (handler instanceof LocalPivot<P> pivot) {
+        return pivot.handler().getClass();
+      }
       return batch() == null ? handler.getClass() : batch().handler().getClass();
     }
   }

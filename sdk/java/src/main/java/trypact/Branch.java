@@ -4,7 +4,10 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import com.fasterxml.jackson.databind.util.RawValue;
 import java.io.IOException;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.LinkedHashSet;
+import java.util.List;
 import java.util.Objects;
 import java.util.function.Consumer;
 
@@ -19,11 +22,14 @@ public final class Branch {
   private final Object payload;
   // The fields of the protocol, except for the payload.
   private final ObjectNode fields;
+  // Whether it runs after all tcc and saga branches that precede it in a one-shot transaction.
+  private final boolean followsEarlier;
 
-  private Branch(Kind kind, Object payload, ObjectNode fields) {
+  private Branch(Kind kind, Object payload, ObjectNode fields, boolean followsEarlier) {
     this.kind = kind;
     this.payload = payload;
     this.fields = fields;
+    this.followsEarlier = followsEarlier;
   }
 
   /** Returns a branch that reserves with its Try, and then gets a Confirm or a Cancel. */
@@ -34,6 +40,15 @@ public final class Branch {
   /** Returns a step that takes effect at once, and is compensated after a Cancel. */
   public static Branch saga(String action, Object payload) {
     return of(Kind.SAGA, "action", action, payload);
+  }
+
+  /**
+   * Returns the saga step whose answer decides the transaction, such as a {@link
+   * Participant#localPivot local pivot}. It runs after all tcc and saga branches that precede it in
+   * {@link Transaction#execute}.
+   */
+  public static Branch pivot(String action, Object payload) {
+    return new Branch(Kind.SAGA, payload, saga(action, payload).pivot().fields, true);
   }
 
   /** Returns a message, which is delivered after the decision until its handler succeeds. */
@@ -99,6 +114,26 @@ public final class Branch {
     return kind == Kind.MESSAGE || kind == Kind.NOTICE;
   }
 
+  /** Returns the branches of a one-shot transaction as the coordinator receives them. */
+  static List<ObjectNode> encodeAll(Branch[] branches, Payloads payloads) {
+    var encoded = new ArrayList<ObjectNode>();
+    var earlier = new ArrayList<String>();
+    for (Branch branch : branches) {
+      ObjectNode fields = branch.encode(payloads);
+      if (branch.followsEarlier) {
+        var after = new LinkedHashSet<String>();
+        fields.path("after").forEach(id -> after.add(id.asText()));
+        after.addAll(earlier);
+        fields.putPOJO("after", after);
+      }
+      if (!branch.isDelivery()) {
+        earlier.add(fields.path("id").asText(verbOf(fields)));
+      }
+      encoded.add(fields);
+    }
+    return encoded;
+  }
+
   /** Returns the branch as the coordinator receives it. */
   ObjectNode encode(Payloads payloads) {
     try {
@@ -117,11 +152,11 @@ public final class Branch {
   private Branch with(Consumer<ObjectNode> change) {
     ObjectNode copy = fields.deepCopy();
     change.accept(copy);
-    return new Branch(kind, payload, copy);
+    return new Branch(kind, payload, copy, followsEarlier);
   }
 
   private static Branch of(Kind kind, String field, String name, Object payload) {
     ObjectNode fields = Json.MAPPER.createObjectNode().put("kind", kind.wireName());
-    return new Branch(kind, payload, fields.put(field, Objects.requireNonNull(name, field)));
+    return new Branch(kind, payload, fields.put(field, Objects.requireNonNull(name, field)), false);
   }
 }

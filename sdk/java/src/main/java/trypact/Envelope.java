@@ -9,8 +9,8 @@ import java.util.Map;
  *
  * <p>For a batch, the xid and the branch id are empty, and the other values hold for all its calls.
  *
- * @param isCancellable whether the call is a Try that a Cancel can follow; false for a pivot, for a
- *     step after it, and for a completion
+ * @param isCancellable whether the call is a Try whose failure can still cancel the transaction;
+ *     false for a pivot other than a local pivot, for a step after it, and for a completion
  */
 public record Envelope(
     String xid,

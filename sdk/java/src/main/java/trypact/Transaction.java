@@ -201,7 +201,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       requireMayWait(branches);
     }
     Client.warnInsideLocalTransaction();
-    var fields = Arrays.stream(branches).map(branch -> branch.encode(client.payloads)).toList();
+    var fields = Branch.encodeAll(branches, client.payloads);
     rejectNesting();
     ObjectNode body = options.deepCopy().putPOJO("branches", fields);
     startSpan();

@@ -1,0 +1,73 @@
+package trypact
+
+import (
+	"context"
+	"errors"
+	"math/rand"
+	"strings"
+	"time"
+)
+
+const (
+	// The coordinator's limit and back-off for the failing handler of an ordinary Try.
+	handlerFailuresMax = 5
+	backoffBase        = 100 * time.Millisecond
+)
+
+var errNotAPivot = &Refusal{
+	Reason: "NOT_A_PIVOT: a local pivot cannot be cancelled, so its branch must be the pivot",
+	Failed: true,
+}
+
+// LocalPivot serves an action whose local commit decides the transaction, such as saving an order.
+// It needs no Cancel, because its writes are committed if and only if the transaction is confirmed.
+// Its branch must set [Branch.Pivot]; a branch that could be cancelled is refused before try runs.
+//
+// The handler must have no effect outside of tx, because a handler that keeps failing cancels the
+// transaction. LocalPivot panics in the same cases as [Saga].
+func LocalPivot[Tx, P any](p *Participant[Tx], action string, try TryHandler[Tx, P], options ...ActionOption) {
+	// The fence runs this handler only for a Try that an earlier release has served as a saga step.
+	cancel := func(context.Context, Tx, Call[P]) error { return errNotAPivot }
+	Saga(p, action, try, cancel, options...)
+	p.localPivots[route{action, KindSaga, OperationTry}] = true
+}
+
+func (e *execution[Tx]) isLocalPivot() bool {
+	return e.participant.localPivots[routeOf(e.call.Envelope)]
+}
+
+// mayGiveUp reports whether a failure may become a stored refusal. That excludes a replay, whose
+// transaction is already confirmed.
+func (e *execution[Tx]) mayGiveUp() bool { return e.isLocalPivot() && e.call.isOrdinary() }
+
+// runOrGiveUp runs the call, and returns a refusal if the handler of a local pivot keeps failing.
+// The earlier attempts may have met only an outage, or other instances, so it counts the failures
+// within this call. See docs/decisions/0071-the-order-is-a-local-pivot.md.
+func (e *execution[Tx]) runOrGiveUp(ctx context.Context) error {
+	if !e.mayGiveUp() || e.call.Attempt < handlerFailuresMax {
+		return e.run(ctx)
+	}
+	retryUntil := time.Now().Add(e.call.timeout / 2)
+	for failures := 1; ; failures++ {
+		err := e.run(ctx)
+		if !e.hasRun || !isHandlerFailure(err) {
+			return err
+		}
+		pause := time.Duration(rand.Int63n(int64(backoffBase << (failures - 1))))
+		if failures == handlerFailuresMax || pause > time.Until(retryUntil) {
+			e.participant.logFailure(e.call.Envelope, err)
+			reason := "GIVEN_UP: the handler keeps failing"
+			if names := classes(err); names != nil {
+				reason += " with " + strings.Join(names, ":")
+			}
+			return &Refusal{Reason: reason, Failed: true}
+		}
+		time.Sleep(pause)
+	}
+}
+
+// isHandlerFailure reports whether the coordinator would count an error against an ordinary Try.
+func isHandlerFailure(err error) bool {
+	isAnswer := err == nil || errors.As(err, new(*Refusal)) || errors.As(err, new(RetryLater))
+	return !isAnswer && !errors.Is(err, errLocked) && failureCode(err) == "handler_failed"
+}
