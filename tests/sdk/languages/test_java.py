@@ -111,7 +111,7 @@ def test_java_participant_names_the_remedy_when_jackson_is_too_old() -> None:
 
 @pytest.mark.reads_repository
 def test_java_readme_quotes_code_that_runs() -> None:
-    projects = (wallet.LIBRARY, wallet.EXAMPLE, wallet.EXAMPLE / "shop")
+    projects = (wallet.LIBRARY, wallet.EXAMPLE, wallet.EXAMPLE / "shop", wallet.EXAMPLE / "dubbo")
     files = [file for project in projects for file in project.glob("src/**/*.java")]
     code = " ".join(" ".join(file.read_text() for file in files).split())
     readme = (wallet.LIBRARY / "README.md").read_text()

@@ -1,5 +1,6 @@
 """The commands of the tutorials for other languages run in order, and print what they show."""
 
+import os
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -7,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.sdk.languages import builds, wallet
+from tests.support.language_services import TOOL_SECONDS_MAX, install_fence
 from tests.support.pages import Block, sections
+from tests.support.servers.process import BIN, ServerProcess, free_address
 from tests.support.tutorials import check_commands
 
 QUICK_JVM = " ".join(wallet.QUICK_JVM)
@@ -38,9 +41,38 @@ def test_tutorial_in_three_languages_prints_shown_output(
 def test_spring_tutorial_prints_shown_output(
     mysql_url: str, tmp_path: Path, processes: None
 ) -> None:
-    wallet.build()
-    wallet.maven(wallet.EXAMPLE / "shop", "package", "-Dmaven.test.skip")
-    check_commands(SPRING, mysql_url, "", tmp_path, JAVA_TOOL_OPTIONS=QUICK_JVM)
+    wallet.shop_command()
+    maven = {name: os.environ[name] for name in ("JAVA_HOME", "MAVEN_OPTS") if name in os.environ}
+    check_commands(SPRING, mysql_url, "", tmp_path, JAVA_TOOL_OPTIONS=QUICK_JVM, **maven)
+
+
+@pytest.mark.maven
+@pytest.mark.processes
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+@pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb"])
+def test_spring_checkout_passes_the_junit_tests_of_the_tutorial(
+    server: str, request: pytest.FixtureRequest
+) -> None:
+    wallet.shop_command()  # Two runs of Maven must not compile the shop at once.
+    database_url = request.getfixturevalue(f"{server}_url")
+    install_fence(database_url)
+    driver = server.replace("mariadb", "mysql")
+    http = free_address()
+    addresses = (f"--listen={free_address()}", f"--http-listen={http}", "--console-listen=off")
+    coordinator = ServerProcess([BIN / "trypact", "dev", "--journal=memory:", *addresses], {})
+    try:
+        coordinator.wait_for("listening on")
+        output = wallet.maven(
+            wallet.EXAMPLE / "shop",
+            "test",
+            DATABASE_URL=wallet.jdbc_url(driver, database_url).removeprefix("jdbc:"),
+            TRYPACT_URL=f"http://{http}",
+        )
+    finally:
+        coordinator.kill()
+
+    [summary] = (block.text for block in SPRING if block.text.startswith("[INFO] Tests run"))
+    assert summary in output, output
 
 
 @pytest.mark.mariadb
@@ -67,12 +99,12 @@ def test_spring_shop_drops_the_transaction_and_keeps_its_timeout_when_redirected
             self.send_header("content-length", "0")
             self.end_headers()
 
-    wallet.build()
-    wallet.maven(wallet.EXAMPLE / "shop", "package", "-Dmaven.test.skip")
+    wallet.shop_command()
     with ThreadingHTTPServer(("127.0.0.1", 0), Account) as account:
         threading.Thread(target=account.serve_forever, daemon=True).start()
         script = "".join(block.text for block in SPRING if block.language == "sh")
-        script = script.partition("; buy 1 2")[0].replace("; service account 8083", "")
+        script = script.partition("; buy a WELCOME; show")[0].replace("; service account 8083", "")
+        script = script.replace("/orders", "/feign/orders")
         script = script.replace("8083", str(account.server_port)).replace("shop_", "redirected_")
         options = f"{QUICK_JVM} -Dspring.http.clients.read-timeout=5s"
         try:

@@ -139,7 +139,7 @@ SERVICES = {
         folders=("java/shop",),
         blocks=lambda tree: _page(tree / "docs/tutorial/spring.md"),
         markers=("maven", "mysql", "mariadb"),
-        databases=("shop_order", "shop_storage", "shop_account"),
+        databases=("shop_order", "shop_storage", "shop_account", "shop_test"),
     ),
     "three-languages": Example(
         folders=("java", "go"),

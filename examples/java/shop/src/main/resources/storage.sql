@@ -1,7 +1,6 @@
 CREATE TABLE IF NOT EXISTS stock (
   item VARCHAR(64) PRIMARY KEY,
-  cents BIGINT NOT NULL,
   free INT NOT NULL,
   held INT NOT NULL
 );
-INSERT INTO stock VALUES ('tea', 500, 100, 0) ON DUPLICATE KEY UPDATE item = item;
+INSERT INTO stock VALUES ('tea', 100, 0), ('cup', 100, 0) ON DUPLICATE KEY UPDATE item = item;

@@ -5,12 +5,14 @@ import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.context.annotation.Bean;
 import trypact.spring.ParticipantConfigurer;
 
-/** Starts the transactions, and is the participant `order`, which receives their decisions. */
+/** Starts the transactions, and is the participant `order`, which stores their orders. */
 @SpringBootApplication
 @EnableDubbo
 public class OrderApplication {
   @Bean
   ParticipantConfigurer actions(OrderService orders) {
-    return participant -> participant.message("order.settle", Order.class, orders::settle);
+    return participant ->
+        participant.tcc(
+            "order.create", Order.class, orders::create, orders::confirm, orders::cancel);
   }
 }

@@ -8,7 +8,6 @@ import trypact.Branch;
 import trypact.Call;
 import trypact.Client;
 import trypact.Decision;
-import trypact.DeliverOn;
 import trypact.Transaction;
 import trypact.TrypactException;
 
@@ -36,7 +35,7 @@ class OrderService {
     try {
       return transaction.run(
           tx -> {
-            tx.add(Branch.message("order.settle", order).on(DeliverOn.ANY));
+            tx.add(Branch.tcc("order.create", order));
             storage.sell(order.user(), order.item(), order.count());
             return new Result(Decision.CONFIRM, "");
           });
@@ -50,9 +49,19 @@ class OrderService {
     }
   }
 
-  Call.Accepted settle(Call<Order> call) {
-    String status = call.decision() == Decision.CONFIRM ? "placed" : "cancelled";
-    orders.save(call.xid(), call.payload(), status);
+  /** Only a Try can refuse, so a shop with carts or coupons must consume them here. */
+  Call.Accepted create(Call<Order> call) {
+    orders.save(call.xid(), call.payload(), "pending");
+    return call.ok();
+  }
+
+  Call.Accepted confirm(Call<Order> call) {
+    orders.setStatus(call.xid(), "placed");
+    return call.ok();
+  }
+
+  Call.Accepted cancel(Call<Order> call) {
+    orders.setStatus(call.xid(), "cancelled");
     return call.ok();
   }
 }

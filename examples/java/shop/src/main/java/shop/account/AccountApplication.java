@@ -2,15 +2,16 @@ package shop.account;
 
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.context.annotation.Bean;
-import shop.account.AccountService.Debit;
+import shop.account.AccountService.Payment;
 import trypact.spring.ParticipantConfigurer;
 
-/** Joins the transactions of its callers, and is the participant `account`. */
+/** The participant `account`, which takes the money of an order. */
 @SpringBootApplication
 public class AccountApplication {
   @Bean
   ParticipantConfigurer actions(AccountService accounts) {
     return participant ->
-        participant.saga("account.debit", Debit.class, accounts::take, accounts::refund);
+        participant.tcc(
+            "account.pay", Payment.class, accounts::freeze, accounts::spend, accounts::release);
   }
 }

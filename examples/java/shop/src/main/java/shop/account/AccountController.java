@@ -12,7 +12,7 @@ class AccountController {
   }
 
   @PostMapping("/debits")
-  void debit(String user, long cents) {
-    accounts.debit(user, cents);
+  void debit(String buyer, long cents) {
+    accounts.debit(buyer, cents);
   }
 }

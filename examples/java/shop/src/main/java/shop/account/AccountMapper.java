@@ -2,16 +2,22 @@ package shop.account;
 
 import org.apache.ibatis.annotations.Mapper;
 import org.apache.ibatis.annotations.Update;
-import shop.account.AccountService.Debit;
+import shop.account.AccountService.Payment;
 
 @Mapper
 interface AccountMapper {
   @Update(
       """
-      UPDATE account SET cents = cents - #{cents}
-      WHERE user = #{user} AND cents >= #{cents} AND #{cents} > 0""")
-  boolean take(Debit debit);
+      UPDATE account SET cents = cents - #{cents}, frozen = frozen + #{cents}
+      WHERE buyer = #{buyer} AND cents >= #{cents} AND #{cents} > 0""")
+  boolean freeze(Payment payment);
 
-  @Update("UPDATE account SET cents = cents + #{cents} WHERE user = #{user}")
-  void refund(Debit debit);
+  @Update("UPDATE account SET frozen = frozen - #{cents} WHERE buyer = #{buyer}")
+  void spend(Payment payment);
+
+  @Update(
+      """
+      UPDATE account SET cents = cents + #{cents}, frozen = frozen - #{cents}
+      WHERE buyer = #{buyer}""")
+  void release(Payment payment);
 }

@@ -8,7 +8,7 @@ import trypact.Transaction;
 
 @Service
 class AccountService {
-  record Debit(String user, long cents) {}
+  record Payment(String buyer, long cents) {}
 
   private final AccountMapper accounts;
 
@@ -16,19 +16,25 @@ class AccountService {
     this.accounts = accounts;
   }
 
-  void debit(String user, long cents) {
-    Transaction.current().add(Branch.saga("account.debit", new Debit(user, cents)));
-  }
-
-  Call.Accepted take(Call<Debit> call) {
-    if (!accounts.take(call.payload())) {
+  Call.Accepted freeze(Call<Payment> call) {
+    if (!accounts.freeze(call.payload())) {
       throw new Refusal("no_money");
     }
     return call.ok();
   }
 
-  Call.Accepted refund(Call<Debit> call) {
-    accounts.refund(call.payload());
+  Call.Accepted spend(Call<Payment> call) {
+    accounts.spend(call.payload());
     return call.ok();
+  }
+
+  Call.Accepted release(Call<Payment> call) {
+    accounts.release(call.payload());
+    return call.ok();
+  }
+
+  /** Joins the caller's transaction. Only the checkout through Feign needs this method. */
+  void debit(String buyer, long cents) {
+    Transaction.current().add(Branch.tcc("account.pay", new Payment(buyer, cents)));
   }
 }

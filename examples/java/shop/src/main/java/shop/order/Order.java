@@ -1,10 +1,17 @@
 package shop.order;
 
-/** The caller chooses the id, so that a repeated request places no second order. */
-record Order(long id, String user, String item, int count) {
-  Order {
-    if (user == null || user.length() > 64 || item == null || item.length() > 64 || count <= 0) {
-      throw new IllegalArgumentException("an order needs a user, an item and a positive count");
-    }
+/** A row of `orders`. MyBatis sets the id when it inserts the row. */
+class Order {
+  long id;
+  final String xid;
+  final String buyer;
+  final long cents;
+  final String note;
+
+  Order(String xid, Draft draft) {
+    this.xid = xid;
+    this.buyer = draft.buyer();
+    this.cents = draft.total();
+    this.note = draft.note();
   }
 }

@@ -1,19 +1,38 @@
 package shop.order;
 
+import java.util.List;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.bind.annotation.RequestHeader;
 import org.springframework.web.bind.annotation.RestController;
+import shop.order.Draft.Line;
+import trypact.Branch;
+import trypact.Client;
+import trypact.Outcome;
 
+/** The checkout. It reads no table, so a duplicate has the same branches after the cart is gone. */
 @RestController
 class OrderController {
-  private final OrderService orders;
+  record Reservation(List<Line> lines) {}
 
-  OrderController(OrderService orders) {
-    this.orders = orders;
+  record Payment(String buyer, long cents) {}
+
+  record Placed(long id) {}
+
+  private final Client client;
+
+  OrderController(Client client) {
+    this.client = client;
   }
 
   @PostMapping("/orders")
-  OrderService.Result place(@RequestBody Order order) {
-    return orders.place(order);
+  Placed place(@RequestHeader("Idempotency-Key") String key, @RequestBody Draft draft) {
+    Branch reserve = Branch.tcc("storage.reserve", new Reservation(draft.lines()));
+    Branch pay = Branch.tcc("account.pay", new Payment(draft.buyer(), draft.total()));
+    Branch save = Branch.pivot("order.save", draft);
+
+    String xid = client.attempt("order-" + draft.buyer() + "-" + key);
+    Outcome outcome = client.transaction("order", xid).execute(reserve, pay, save);
+    return new Placed(outcome.result("save", Long.class));
   }
 }

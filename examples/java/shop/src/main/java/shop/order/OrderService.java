@@ -1,54 +1,35 @@
 package shop.order;
 
-import feign.FeignException;
-import java.time.Duration;
 import org.springframework.stereotype.Service;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Client;
-import trypact.Decision;
-import trypact.DeliverOn;
-import trypact.Transaction;
-import trypact.TrypactException;
+import org.springframework.transaction.annotation.Transactional;
+import shop.order.Draft.Line;
 
+/** Saves orders as a shop with a single database would. It does not depend on trypact. */
 @Service
 class OrderService {
-  /** The decision is UNDECIDED if the request must be repeated. */
-  record Result(Decision decision, String reason) {}
+  static class CartChanged extends RuntimeException {}
 
-  private final Client client;
-  private final OrderMapper orders;
-  private final StorageClient storage;
+  static class CouponUsed extends RuntimeException {}
 
-  OrderService(Client client, OrderMapper orders, StorageClient storage) {
-    this.client = client;
-    this.orders = orders;
-    this.storage = storage;
+  private final OrderMapper rows;
+
+  OrderService(OrderMapper rows) {
+    this.rows = rows;
   }
 
-  Result place(Order order) {
-    String xid = client.attempt("order-" + order.id());
-    Transaction transaction =
-        client
-            .transaction("order", xid)
-            .requires("account", "storage")
-            .timeout(Duration.ofSeconds(20));
-    try {
-      return transaction.run(
-          tx -> {
-            tx.add(Branch.message("order.settle", order).on(DeliverOn.ANY));
-            storage.sell(order.user(), order.item(), order.count());
-            return new Result(Decision.CONFIRM, "");
-          });
-    } catch (FeignException | TrypactException.Cancelled failed) {
-      var outcome = client.get(xid);
-      return new Result(outcome.decision(), outcome.reason());
+  @Transactional
+  public long save(String xid, Draft draft) {
+    for (Line line : draft.lines()) {
+      if (!rows.takeFromCart(draft.buyer(), line)) {
+        throw new CartChanged();
+      }
     }
-  }
-
-  Call.Accepted settle(Call<Order> call) {
-    String status = call.decision() == Decision.CONFIRM ? "placed" : "cancelled";
-    orders.save(call.xid(), call.payload(), status);
-    return call.ok();
+    if (draft.hasCoupon() && !rows.useCoupon(draft.coupon())) {
+      throw new CouponUsed();
+    }
+    var order = new Order(xid, draft);
+    rows.insert(order);
+    draft.lines().forEach(line -> rows.insertLine(order.id, line));
+    return order.id;
   }
 }

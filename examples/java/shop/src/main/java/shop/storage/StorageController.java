@@ -1,7 +1,10 @@
 package shop.storage;
 
+import java.util.List;
 import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RestController;
+import shop.storage.StorageService.Line;
 
 @RestController
 class StorageController {
@@ -12,7 +15,7 @@ class StorageController {
   }
 
   @PostMapping("/sales")
-  void sell(String user, String item, int count) {
-    storage.sell(user, item, count);
+  void sell(String buyer, long cents, @RequestBody List<Line> lines) {
+    storage.sell(buyer, cents, lines);
   }
 }

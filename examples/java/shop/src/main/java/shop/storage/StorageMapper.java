@@ -1,7 +1,6 @@
 package shop.storage;
 
 import org.apache.ibatis.annotations.Mapper;
-import org.apache.ibatis.annotations.Select;
 import org.apache.ibatis.annotations.Update;
 import shop.storage.StorageService.Line;
 
@@ -18,7 +17,4 @@ interface StorageMapper {
 
   @Update("UPDATE stock SET free = free + #{count}, held = held - #{count} WHERE item = #{item}")
   void release(Line line);
-
-  @Select("SELECT cents * #{count} FROM stock WHERE item = #{item}")
-  long price(Line line);
 }

@@ -1,5 +1,7 @@
 package shop.storage;
 
+import java.util.Comparator;
+import java.util.List;
 import org.springframework.stereotype.Service;
 import org.springframework.web.client.RestClient;
 import trypact.Branch;
@@ -9,7 +11,14 @@ import trypact.Transaction;
 
 @Service
 class StorageService {
-  record Line(String item, int count) {}
+  record Line(String item, int count, long cents) {}
+
+  record Reservation(List<Line> lines) {
+    Reservation {
+      // Concurrent orders must lock their rows in the same order, or they can deadlock.
+      lines = lines.stream().sorted(Comparator.comparing(Line::item)).toList();
+    }
+  }
 
   private final StorageMapper stock;
   private final RestClient accounts;
@@ -19,26 +28,28 @@ class StorageService {
     this.accounts = accounts;
   }
 
-  void sell(String user, String item, int count) {
-    Branch hold = Branch.tcc("storage.hold", new Line(item, count));
-    long cents = Transaction.current().add(hold, Long.class);
-    accounts.post().uri("/debits?user={u}&cents={c}", user, cents).retrieve().toBodilessEntity();
-  }
-
-  Call.Accepted hold(Call<Line> call) {
-    if (!stock.hold(call.payload())) {
-      throw new Refusal("out_of_stock");
+  Call.Accepted hold(Call<Reservation> call) {
+    for (Line line : call.payload().lines()) {
+      if (!stock.hold(line)) {
+        throw new Refusal("out_of_stock");
+      }
     }
-    return call.result(stock.price(call.payload()));
-  }
-
-  Call.Accepted ship(Call<Line> call) {
-    stock.ship(call.payload());
     return call.ok();
   }
 
-  Call.Accepted release(Call<Line> call) {
-    stock.release(call.payload());
+  Call.Accepted ship(Call<Reservation> call) {
+    call.payload().lines().forEach(stock::ship);
     return call.ok();
+  }
+
+  Call.Accepted release(Call<Reservation> call) {
+    call.payload().lines().forEach(stock::release);
+    return call.ok();
+  }
+
+  /** Joins the caller's transaction. Only the checkout through Feign needs this method. */
+  void sell(String buyer, long cents, List<Line> lines) {
+    Transaction.current().add(Branch.tcc("storage.reserve", new Reservation(lines)));
+    accounts.post().uri("/debits?buyer={b}&cents={c}", buyer, cents).retrieve().toBodilessEntity();
   }
 }

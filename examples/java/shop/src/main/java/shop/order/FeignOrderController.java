@@ -1,0 +1,46 @@
+package shop.order;
+
+import static shop.order.ErrorResponses.error;
+
+import feign.FeignException;
+import org.springframework.http.ResponseEntity;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.bind.annotation.RequestHeader;
+import org.springframework.web.bind.annotation.RestController;
+import shop.order.OrderController.Placed;
+import trypact.Branch;
+import trypact.Client;
+import trypact.Decision;
+import trypact.Outcome;
+import trypact.Transaction;
+
+/** The alternative to {@link OrderController} for a shop that keeps its Feign calls. */
+@RestController
+class FeignOrderController {
+  private final Client client;
+  private final StorageClient storage;
+
+  FeignOrderController(Client client, StorageClient storage) {
+    this.client = client;
+    this.storage = storage;
+  }
+
+  @PostMapping("/feign/orders")
+  ResponseEntity<?> place(@RequestHeader("Idempotency-Key") String key, @RequestBody Draft draft) {
+    String xid = client.attempt("order-" + draft.buyer() + "-" + key);
+    Transaction transaction = client.transaction("order", xid).requires("account", "storage");
+    try {
+      return transaction.run(
+          tx -> {
+            long id = tx.add(Branch.tcc("order.create", draft), Long.class);
+            storage.sell(draft.buyer(), draft.total(), draft.lines());
+            return ResponseEntity.ok(new Placed(id));
+          });
+    } catch (FeignException failed) {
+      Outcome outcome = client.get(xid);
+      boolean isCancelled = outcome.decision() == Decision.CANCEL;
+      return isCancelled ? error(409, outcome.reason()) : error(503, "retry");
+    }
+  }
+}
