@@ -126,7 +126,8 @@ install_go_linter staticcheck honnef.co/go/tools/cmd/staticcheck v0.8.2
 install_go_linter revive github.com/mgechev/revive v1.17.1
 
 # Install the packages again when the lock file is newer than npm's record of the installation.
-for packages in sdk/typescript sdk/typescript/recipes examples/typescript; do
+for packages in sdk/typescript sdk/typescript/recipes \
+    examples/typescript examples/typescript/orders; do
     installed="$packages/node_modules/.package-lock.json"
     if command -v npm >/dev/null && ! [ "$installed" -nt "$packages/package-lock.json" ]; then
         echo "==> installing the packages of $packages (npm ci)" >&2

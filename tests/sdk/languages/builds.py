@@ -10,6 +10,7 @@ GO_LIBRARY, GO_EXAMPLE = ROOT / "sdk" / "go", ROOT / "examples" / "go"
 GO_RECIPES = GO_LIBRARY / "integration" / "recipes"
 TS_LIBRARY, TS_EXAMPLE = ROOT / "sdk" / "typescript", ROOT / "examples" / "typescript"
 TS_RECIPES = TS_LIBRARY / "recipes"
+GO_ORDERS, TS_ORDERS = GO_EXAMPLE / "orders", TS_EXAMPLE / "orders"
 
 
 def go(folder: Path, *arguments: str, **variables: str) -> str:
@@ -48,6 +49,13 @@ def go_batch_bank_command() -> list[str | Path]:
     return [program]
 
 
+def go_orders_command() -> list[str | Path]:
+    """Build the README's order service, and return its command."""
+    program = ROOT / "build" / "go-orders"
+    build_once("go-orders", lambda: go(GO_ORDERS, "build", "-o", str(program)))
+    return [program]
+
+
 def start_limits(database_url: str, secret: str = SECRET, port: int = 0) -> Service:
     """Build and start the example in Go. Needs the marker `go`."""
     build_go()
@@ -69,6 +77,14 @@ def typescript_abilities_command() -> list[str | Path]:
     """Build the service for the scenarios of a participant, and return its command."""
     build_typescript()
     return [require("node")[0], TS_LIBRARY / "dist/test/abilities.js"]
+
+
+def typescript_orders_command() -> list[str | Path]:
+    """Build the README's order service, and return its command."""
+    build_typescript()
+    assert (TS_ORDERS / "node_modules").is_dir(), "packages are missing: run tools/servers.sh"
+    build_once("typescript-orders", lambda: npm(TS_ORDERS, "run", "build"))
+    return [require("node")[0], TS_ORDERS / "dist" / "main.js"]
 
 
 def start_seats(database_url: str) -> Service:

@@ -11,9 +11,11 @@ import pytest
 from tests.sdk.languages.builds import (
     GO_EXAMPLE,
     GO_LIBRARY,
+    GO_ORDERS,
     GO_RECIPES,
     TS_EXAMPLE,
     TS_LIBRARY,
+    TS_ORDERS,
     TS_RECIPES,
     build_typescript,
     go,
@@ -32,7 +34,7 @@ from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, free_address, start_coordinator
 from tests.support.servers.programs import require
 
-GO_MODULES = (GO_LIBRARY, GO_LIBRARY / "integration", GO_EXAMPLE)
+GO_MODULES = (GO_LIBRARY, GO_LIBRARY / "integration", GO_EXAMPLE, GO_ORDERS)
 TABLES = (
     "CREATE TABLE effects (xid VARCHAR(128), effect VARCHAR(64))",
     "CREATE TABLE locks (id INT PRIMARY KEY)",
@@ -99,7 +101,9 @@ def test_go_code_passes_staticcheck_and_revive() -> None:
 
     for module in GO_MODULES:
         run_tool([staticcheck, "./..."], module, variables)
-    run_tool([revive, "-set_exit_status", f"{GO_LIBRARY}/...", GO_EXAMPLE], ROOT, variables)
+    run_tool(
+        [revive, "-set_exit_status", f"{GO_LIBRARY}/...", GO_EXAMPLE, GO_ORDERS], ROOT, variables
+    )
 
 
 @pytest.mark.go
@@ -154,6 +158,7 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
             GO_LIBRARY,
             [
                 GO_EXAMPLE / "main.go",
+                *GO_ORDERS.glob("*.go"),
                 GO_LIBRARY / "example_test.go",
                 GO_LIBRARY / "integration" / "databases_test.go",
                 *GO_RECIPES.glob("*.go"),
@@ -161,7 +166,12 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
         ),
         (
             TS_LIBRARY,
-            [TS_EXAMPLE / "seats.ts", *TS_LIBRARY.glob("test/*.ts"), *TS_RECIPES.glob("*.ts")],
+            [
+                TS_EXAMPLE / "seats.ts",
+                *TS_ORDERS.glob("*.ts"),
+                *TS_LIBRARY.glob("test/*.ts"),
+                *TS_RECIPES.glob("*.ts"),
+            ],
         ),
     ],
     ids=["go", "typescript"],
@@ -176,7 +186,9 @@ def test_readme_shows_only_code_that_is_compiled(library: Path, programs: list[P
 
 @pytest.mark.reads_repository
 @pytest.mark.parametrize(
-    "folder", [TS_LIBRARY, TS_EXAMPLE, TS_RECIPES], ids=["library", "example", "recipes"]
+    "folder",
+    [TS_LIBRARY, TS_EXAMPLE, TS_ORDERS, TS_RECIPES],
+    ids=["library", "example", "orders", "recipes"],
 )
 def test_node_packages_are_pinned_by_hash(folder: Path) -> None:
     packages = json.loads((folder / "package-lock.json").read_text())["packages"]

@@ -64,16 +64,6 @@ def test_refusal(trypact_env, client):
         assert response.json() == {"error": "no_money"}
         assert not env.run_until_idle()
 
-def test_order_as_a_branch(trypact_env):
-    import trypact
-    from shop.branch import place_order
-    with trypact_env(shop, wallet) as env:
-        basket = Basket.objects.create(cents=500)
-        assert place_order(basket, "paid") == place_order(basket, "paid")
-        with pytest.raises(trypact.errors.BranchRefused):
-            place_order(Basket.objects.create(cents=5000), "refused")
-        assert not env.run_until_idle()
-
 def test_basket_that_changes_after_its_read(trypact_env, client):
     from django.db.models.signals import post_init
     basket = Basket.objects.create(cents=500)
@@ -101,7 +91,7 @@ class Project:
         shutil.copytree(Path(__file__).with_name("own_rows"), folder)
         (folder / "shop").mkdir()
         (folder / "shop/__init__.py").touch()
-        for name, shown in files(PAGE["Django"] + PAGE["The order as a branch"]).items():
+        for name, shown in files(PAGE["Django"]).items():
             code = shown.replace("store=store", "store=store, timeout=faults.current.timeout")
             (folder / "shop" / name).write_text(f"import faults\n{code}")
         self.run("django", "makemigrations", "shop")
@@ -234,7 +224,7 @@ def test_tools_of_the_project_need_no_secret_and_no_coordinator(project: Project
     for name, code in files(PAGE["Test the view"]).items():
         (project.folder / name).write_text(code + UNKNOWN_OUTCOMES)
 
-    assert "6 passed" in project.run("pytest", "-q")
+    assert "5 passed" in project.run("pytest", "-q")
 
-    rows = [project.rows(basket) for basket in range(1, 8)]
-    assert rows == [[PAID], [RELEASED], [PAID], [], [PAID], [], [RELEASED]]
+    rows = [project.rows(basket) for basket in range(1, 6)]
+    assert rows == [[PAID], [RELEASED], [PAID], [], [RELEASED]]

@@ -1,0 +1,78 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"log"
+	"net/http"
+
+	"trypact.example/trypact"
+)
+
+const bodyBytesMax = 32 << 10
+
+// placeOrder reserves the goods, takes the payment and stores the order, or does none of these.
+// It reads no table, so that a duplicate request has the same branches after the cart is gone.
+func placeOrder(ctx context.Context, client *trypact.Client, key string, draft Draft) (int64, error) {
+	xid, err := client.Attempt(ctx, "order-"+draft.Buyer+"-"+key)
+	if err != nil {
+		return 0, err
+	}
+	branches := []trypact.Branch{
+		{Action: "storage.reserve", Payload: map[string]any{"lines": draft.Lines}},
+		{Action: "account.pay", Payload: map[string]any{"buyer": draft.Buyer, "cents": draft.Total()}},
+		{Action: "order.save", Payload: draft, Pivot: true},
+	}
+	confirmed, err := client.Execute(ctx, trypact.Request{Xid: xid, Name: "order", Branches: branches})
+	if err != nil {
+		return 0, err
+	}
+	var id int64
+	err = confirmed.Result("save", &id)
+	return id, err
+}
+
+// failureOf returns the HTTP status and the reason for an error of placeOrder.
+func failureOf(err error) (int, string) {
+	var final *trypact.Error
+	if errors.As(err, &final) {
+		switch {
+		case final.Code == "XID_CONFLICT":
+			return http.StatusUnprocessableEntity, "key_reused"
+		case final.Status == http.StatusBadRequest:
+			return http.StatusBadRequest, "invalid_request"
+		case final.Transaction != nil: // cancelled
+			return http.StatusConflict, final.Transaction.Reason
+		}
+	}
+	log.Print(err)
+	return http.StatusServiceUnavailable, "retry" // The order may be placed.
+}
+
+func checkout(client *trypact.Client) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		key := r.Header.Get("Idempotency-Key")
+		var draft Draft
+		err := json.NewDecoder(http.MaxBytesReader(w, r.Body, bodyBytesMax)).Decode(&draft)
+		if err != nil || key == "" || len(draft.Lines) == 0 {
+			respond(w, http.StatusBadRequest, map[string]any{"error": "invalid_request"})
+			return
+		}
+		id, err := placeOrder(r.Context(), client, key, draft)
+		if err != nil {
+			status, reason := failureOf(err)
+			respond(w, status, map[string]any{"error": reason})
+			return
+		}
+		respond(w, http.StatusOK, map[string]any{"id": id})
+	}
+}
+
+func respond(w http.ResponseWriter, status int, body any) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	if err := json.NewEncoder(w).Encode(body); err != nil {
+		log.Print(err)
+	}
+}

@@ -1,0 +1,88 @@
+// The service `order` turns a cart into a paid order, with GORM on PostgreSQL or MySQL.
+// Its tables and the two other services are in examples/checkout.
+package main
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"log"
+	"net"
+	"net/http"
+	"os"
+	"os/signal"
+	"strings"
+	"syscall"
+	"time"
+
+	"gorm.io/driver/mysql"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+	"trypact.example/trypact"
+)
+
+// newParticipant returns a participant with its own pool, whose handlers get a GORM session.
+// dsn is a PostgreSQL URL, or a MySQL DSN such as root@tcp(127.0.0.1:3306)/shop.
+func newParticipant(dsn string) (*trypact.Participant[*gorm.DB], error) {
+	open, dialect := mysql.Open, trypact.MySQL
+	if strings.HasPrefix(dsn, "postgres") {
+		open, dialect = postgres.Open, trypact.PostgreSQL
+	}
+	orm, err := gorm.Open(open(dsn))
+	if err != nil {
+		return nil, err
+	}
+	db, err := orm.DB()
+	if err != nil {
+		return nil, err
+	}
+	db.SetMaxOpenConns(10)
+	db.SetMaxIdleConns(10)
+	transactions := func(ctx context.Context, call trypact.Envelope, work trypact.Work[*gorm.DB]) error {
+		return trypact.SQLTransactions(db, dialect)(ctx, call, func(tx *sql.Tx, conn trypact.Conn) error {
+			session := orm.WithContext(ctx) // a copy, so the next line does not change orm
+			session.Statement.ConnPool = tx
+			return work(session, conn)
+		})
+	}
+	return trypact.NewParticipantWith(transactions, "")
+}
+
+func run() error {
+	participant, err := newParticipant(os.Getenv("DATABASE_URL"))
+	if err != nil {
+		return err
+	}
+	trypact.LocalPivot(participant, "order.save",
+		func(_ context.Context, tx *gorm.DB, call trypact.Call[Draft]) (any, error) {
+			return saveOrder(tx, call.Xid, call.Payload)
+		})
+	http.Handle("/trypact", participant)
+	http.Handle("POST /orders", checkout(trypact.NewClient()))
+
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	address := "127.0.0.1:" + cmp.Or(os.Getenv("PORT"), "8081")
+	listener, err := net.Listen("tcp", address)
+	if err != nil {
+		return err
+	}
+	log.Printf("order is listening on %s", address)
+	server := &http.Server{ReadTimeout: 30 * time.Second}
+	go func() {
+		log.Print(server.Serve(listener))
+		stop()
+	}()
+
+	// Register returns when ctx has ended, and the instance has deregistered.
+	if err := participant.Register(ctx, "http://"+address+"/trypact"); err != nil {
+		return err
+	}
+	return server.Shutdown(context.Background())
+}
+
+func main() {
+	if err := run(); err != nil {
+		log.Fatal(err)
+	}
+}

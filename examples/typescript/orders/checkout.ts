@@ -1,0 +1,45 @@
+import type { Request, Response } from "express";
+import { Client, TrypactError } from "trypact";
+import { type Draft, isDraft, total } from "./orders.js";
+
+const client = new Client();
+
+/**
+ * Reserves the goods, takes the payment and stores the order, or does none of these. It reads no
+ * table, so that a duplicate request has the same branches after the cart is gone.
+ */
+async function placeOrder(key: string, draft: Draft): Promise<number> {
+  const xid = await client.attempt(`order-${draft.buyer}-${key}`);
+  const branches = [
+    { action: "storage.reserve", payload: { lines: draft.lines } },
+    { action: "account.pay", payload: { buyer: draft.buyer, cents: total(draft) } },
+    { action: "order.save", payload: draft, pivot: true },
+  ];
+  const confirmed = await client.execute("order", branches, { xid });
+  return confirmed.branches[2].result as number;
+}
+
+/** Returns the HTTP status and the reason for an error of `placeOrder`. */
+function failureOf(error: unknown): [number, string] {
+  if (error instanceof TrypactError) {
+    if (error.code === "XID_CONFLICT") return [422, "key_reused"];
+    if (error.status === 400) return [400, "invalid_request"];
+    if (error.transaction) return [409, error.transaction.reason]; // cancelled
+  }
+  console.error(error);
+  return [503, "retry"]; // The order may be placed.
+}
+
+export async function checkout(request: Request, response: Response): Promise<void> {
+  const key = request.get("Idempotency-Key");
+  if (!key || !isDraft(request.body)) {
+    response.status(400).json({ error: "invalid_request" });
+    return;
+  }
+  try {
+    response.json({ id: await placeOrder(key, request.body) });
+  } catch (error) {
+    const [status, reason] = failureOf(error);
+    response.status(status).json({ error: reason });
+  }
+}

@@ -1,0 +1,35 @@
+// The service `order` turns a cart into a paid order, with TypeORM on PostgreSQL or MySQL.
+// Its tables and the two other services are in examples/checkout.
+
+import express from "express";
+import { Participant } from "trypact";
+import { DataSource } from "typeorm";
+import { checkout } from "./checkout.js";
+import { type Draft, entities, saveOrder } from "./orders.js";
+
+// Only the handlers use this pool, so that other requests cannot take their connections.
+const url = process.env.DATABASE_URL;
+const type = url?.startsWith("postgres") ? "postgres" : "mysql";
+const source = await new DataSource({ type, url, entities }).initialize();
+const participant = new Participant({
+  run: (work) => source.transaction(work),
+  query: (manager, ...statement) => manager.sql(...statement),
+});
+participant.localPivot<Draft>("order.save", {
+  try: (tx, call) => saveOrder(tx, call.xid, call.payload),
+});
+
+const app = express();
+app.post("/trypact", participant.listener);
+app.post("/orders", express.json({ limit: "32kb" }), checkout);
+
+const port = Number(process.env.PORT ?? 8081);
+const server = app.listen(port, "127.0.0.1", (error) => {
+  if (error) throw error;
+  console.log(`order is listening on 127.0.0.1:${port}`);
+});
+const instance = participant.register(server, `http://127.0.0.1:${port}/trypact`);
+process.once("SIGTERM", async () => {
+  await instance.stop();
+  server.close(() => source.destroy());
+});

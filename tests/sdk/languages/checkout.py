@@ -1,0 +1,192 @@
+"""Runs the order services that the documentation teaches, and checks their rows and responses."""
+
+import asyncio
+import signal
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import httpx
+
+from tests.sdk.languages import builds, wallet
+from tests.support.language_services import connect, execute, install_fence
+from tests.support.repository import ROOT
+from tests.support.servers.process import BIN, ServerProcess, free_address, free_port
+from tests.support.servers.proxy import Proxy
+from tests.support.waiting import SECONDS_MAX, until
+
+EXAMPLE = ROOT / "examples" / "checkout"
+LINES = [{"item": "tea", "count": 2, "cents": 1000}, {"item": "cup", "count": 1, "cents": 800}]
+CENTS, CENTS_WITH_COUPON = 1800, 1620
+STOCK = 10_000
+NOTE = "Ring twice"
+NO_RESPONSE = 0
+# The status, and the order's id or the reason of the failure.
+Response = tuple[int, Any]
+
+
+@dataclass
+class Buyer:
+    """Has a cart with `LINES`, and a coupon whose code is the buyer's name."""
+
+    name: str
+    received_cents: int
+    has_coupon: bool
+    responses: list[Response] = field(default_factory=list)
+
+    def draft(self) -> dict[str, Any]:
+        return {"buyer": self.name, "lines": LINES, "coupon": self.name, "note": NOTE}
+
+
+def _order_service(language: str, url: str) -> tuple[list[str | Path], str]:
+    """Build a service; return its command, and the database's URL in its driver's format."""
+    is_postgres = url.startswith("postgres")
+    if language == "typescript":
+        return builds.typescript_orders_command(), url
+    if language == "go":
+        parts = urlsplit(url)
+        dsn = f"{parts.username}:{parts.password or ''}@tcp(127.0.0.1:{parts.port}){parts.path}"
+        return builds.go_orders_command(), url if is_postgres else dsn
+    jdbc = wallet.jdbc_url("postgres" if is_postgres else "mysql", url).removeprefix("jdbc:")
+    # With these options, the proxy can read each COMMIT.
+    plain = "prepareThreshold=0" if is_postgres else "sslMode=DISABLED&allowPublicKeyRetrieval=true"
+    return [*wallet.shop_command(), "order"], f"{jdbc}&{plain}"
+
+
+class Shop(AsyncExitStack):
+    """A coordinator and the services `storage`, `account` and `order`, as processes.
+
+    The order service reaches its database and the coordinator through proxies.
+    """
+
+    def __init__(self, language: str, database_url: str, folder: Path) -> None:
+        super().__init__()
+        self.language = language
+        self.database_url = database_url
+        self.to_database = Proxy(urlsplit(database_url).port or 0, own_port=free_port())
+        self.to_coordinator = Proxy(free_port(), own_port=free_port())
+        self.coordinator_url = f"http://127.0.0.1:{self.to_coordinator.target}"
+        self.buyers: list[Buyer] = []
+        self.processes: dict[str, ServerProcess] = {}
+        order, order_database = _order_service(language, self.to_database.url(database_url))
+        address = free_address()
+        self._variables = {
+            "PORT": str(free_port()),
+            "DATABASE_URL": order_database,
+            "SPRING_SQL_INIT_MODE": "never",
+            "TRYPACT_DATABASE": database_url,
+            "TRYPACT_SERVER": address,
+            "TRYPACT_URL": self.to_coordinator.url(self.coordinator_url),
+        }
+        self._commands: dict[str, list[str | Path]] = {
+            "coordinator": [
+                *(BIN / "trypact", "serve", "--journal", f"sqlite:///{folder}/journal.db"),
+                *("--listen", address, "--http-listen", urlsplit(self.coordinator_url).netloc),
+                *("--backoff-base", "20ms", "--backoff-cap", "1s"),
+            ],
+            "storage": [BIN / "trypact", "participant", "serve", EXAMPLE / "storage.toml"],
+            "account": [BIN / "trypact", "participant", "serve", EXAMPLE / "account.toml"],
+            "order": order,
+        }
+
+    async def open(self) -> None:
+        """Create the tables, and start all processes."""
+        install_fence(self.database_url)
+        execute(self.database_url, (EXAMPLE / "schema.sql").read_text())
+        self.sql = self.enter_context(connect(self.database_url))
+        self.http = httpx.AsyncClient(
+            timeout=4 * SECONDS_MAX,
+            limits=httpx.Limits(max_keepalive_connections=0),
+            trust_env=False,
+        )
+        await self.enter_async_context(self.http)
+        await self.enter_async_context(self.to_database)
+        await self.enter_async_context(self.to_coordinator)
+        await self.start("coordinator")
+        await asyncio.gather(*map(self.start, ("storage", "account", "order")))
+        first = self.buyer()
+
+        async def sells() -> bool:
+            return (await self.buy(first))[0] == 200
+
+        await until(sells, period_s=0.1)
+
+    async def start(self, name: str) -> None:
+        variables = {} if name == "coordinator" else self._variables
+        process = self.processes[name] = ServerProcess(self._commands[name], variables)
+        self.callback(process.kill)
+        await asyncio.to_thread(process.wait_for, "listening on|is registered|Started ")
+
+    def buyer(self, *, cents: int = 5000, has_coupon: bool = True) -> Buyer:
+        """Add a buyer with this balance."""
+        name = f"buyer{len(self.buyers)}"
+        self.sql(f"INSERT INTO accounts VALUES ('{name}', {cents}, 0)")
+        lines = ", ".join(str((name, *line.values())) for line in LINES)
+        self.sql(f"INSERT INTO cart_lines VALUES {lines}")
+        if has_coupon:
+            self.sql(f"INSERT INTO coupons VALUES ('{name}')")
+        self.buyers.append(Buyer(name, cents, has_coupon))
+        return self.buyers[-1]
+
+    async def buy(self, buyer: Buyer, key: str = "key", **changes: object) -> Response:
+        """Send the buyer's draft with these changes, and record the response."""
+        url = f"http://127.0.0.1:{self._variables['PORT']}/orders"
+        headers = {"Idempotency-Key": key}
+        try:
+            reply = await self.http.post(url, json=buyer.draft() | changes, headers=headers)
+            response = reply.status_code, reply.json()["id" if reply.is_success else "error"]
+        except httpx.TransportError:
+            response = NO_RESPONSE, None
+        buyer.responses.append(response)
+        return response
+
+    @asynccontextmanager
+    async def overlap(self, requests: int) -> AsyncIterator[None]:
+        """Suspend all payments until this many requests have reached the coordinator."""
+        sent = self.to_coordinator.captured = bytearray()
+        self.processes["account"].signal(signal.SIGSTOP)
+        yield
+        await until(lambda: sent.count(b"PUT /v1/transactions/") >= requests)
+        self.processes["account"].signal(signal.SIGCONT)
+        self.to_coordinator.captured = None
+
+    async def check(self) -> None:
+        """Wait until all transactions are closed; compare the rows and all recorded responses."""
+
+        def is_idle() -> bool:
+            command: list[str | Path] = [BIN / "trypact", "tx", "list", "--open", "-o", "ids"]
+            listing = ServerProcess(command, {"TRYPACT_SERVER": self._variables["TRYPACT_SERVER"]})
+            return listing.wait() == 0 and not listing.output.strip()
+
+        await until(lambda: asyncio.to_thread(is_idle), seconds_max=4 * SECONDS_MAX)
+        faults = [(fault, buyer) for buyer in self.buyers if (fault := self._fault_of(buyer))]
+        assert not faults, f"{len(faults)} buyers have wrong rows, such as {faults[:3]}"
+        [(orders,)] = self.sql("SELECT COUNT(*) FROM orders")
+        stock = set(self.sql("SELECT item, free, held FROM stock"))
+        assert stock == {("tea", STOCK - 2 * orders, 0), ("cup", STOCK - orders, 0)}, stock
+        lines = "SELECT item, count, COUNT(id), COUNT(*) FROM order_lines"
+        sold = set(self.sql(f"{lines} LEFT JOIN orders ON id = order_id GROUP BY item, count"))
+        assert sold == {("tea", 2, orders, orders), ("cup", 1, orders, orders)}, sold
+
+    def _fault_of(self, buyer: Buyer) -> str:
+        where = f"WHERE buyer = '{buyer.name}'"
+        orders = dict(self.sql(f"SELECT id, cents FROM orders {where}"))
+        [account] = self.sql(f"SELECT free, held FROM accounts {where}")
+        cart = self.sql(f"SELECT item FROM cart_lines {where}")
+        coupons = self.sql(f"SELECT code FROM coupons WHERE code = '{buyer.name}'")
+        cents = sum(orders.values())
+        statuses = {status for status, _ in buyer.responses}
+        ids = {value for status, value in buyer.responses if status == 200}
+        faults = {
+            "bought twice, or at a wrong price": cents not in (0, CENTS, CENTS_WITH_COUPON),
+            "the payment differs from the order": account != (buyer.received_cents - cents, 0),
+            "wrong cart": len(cart) != (0 if orders else len(LINES)),
+            "wrong coupon": len(coupons) != buyer.has_coupon - (cents == CENTS_WITH_COUPON),
+            "success without that order": not ids <= orders.keys(),
+            "failure of a placed order": orders and statuses == {409},
+            "unexpected status": not statuses <= {200, 400, 409, 422, 503, NO_RESPONSE},
+        }
+        return "; ".join(name for name, is_found in faults.items() if is_found)
