@@ -21,13 +21,15 @@ from trypact._protocol.signatures import SECRET_VARIABLE, key_of
 from trypact._protocol.tables import print_line
 from trypact._protocol.urls import has_secret
 from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest, NotServed
+from trypact.testing._conformance_suite.case_run import ActionUnderTest, IsLocalPivot, NotServed
 from trypact.testing._conformance_suite.cases import CASES, WAIVERS
+from trypact.testing._conformance_suite.local_pivots import LOCAL_PIVOT_CASES
 from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, Report
 from trypact.testing._conformance_suite.target import RemoteTarget, Target, Unreachable
 
 # Characters shown of the output of a failed command.
 _OUTPUT_MAX = 300
+_LOCAL_PIVOT = "local-pivot"
 
 
 def _payload(text: str) -> str:
@@ -52,16 +54,18 @@ def _pair(text: str) -> tuple[str, str]:
 @click.argument("action")
 @click.option(
     "--kind",
-    type=click.Choice([str(kind) for kind in Kind]),
+    type=click.Choice([*map(str, Kind), _LOCAL_PIVOT]),
+    metavar="KIND",
     default=str(Kind.TCC),
-    help="Kind of the tested branches. [default tcc]",
+    help="Kind of the tested action: tcc, saga, message, notice or local-pivot. [default tcc]",
 )
 @click.option(
     "--payload",
     type=_payload,
     default="",
     metavar="TEXT",
-    help="A payload that the action accepts; %n becomes a different number for each branch.",
+    help="A payload that the action accepts; %n becomes a different number for each branch, "
+    "which counts from 1 for a local pivot.",
 )
 @click.option(
     "--refused-payload", type=_payload, metavar="TEXT", help="A payload that the action refuses."
@@ -141,9 +145,10 @@ def conformance(
     if _is_url(address):
         payloads = (payload, refused_payload or "", pending_payload or "")
         _check_url(address, *payloads, *dict(shared_result).values())
+    is_local_pivot = kind == _LOCAL_PIVOT
     subject = ActionUnderTest(
         action,
-        Kind(kind),
+        Kind.SAGA if is_local_pivot else Kind(kind),
         _numbered(payload),
         refused_payload=None if refused_payload is None else _numbered(refused_payload),
         pending_payload=None if pending_payload is None else _numbered(pending_payload),
@@ -154,21 +159,27 @@ def conformance(
         metadata=dict(metadata),
         shared_results={step: result.encode() for step, result in shared_result},
         waived=waive,
-        # Starts at the current time, so that repeated runs use different numbers.
-        numbers=itertools.count(clock.now_us() // 1_000_000),
+        # A local pivot consumes rows that the user has numbered in advance. Other actions start at
+        # the current time, so that repeated runs use different numbers.
+        numbers=itertools.count(1 if is_local_pivot else clock.now_us() // 1_000_000),
+        is_local_pivot=is_local_pivot,
     )
     report = asyncio.run(_run_cases(address, subject))
     _print(report, output)
+    _require_passed(report, address)
+
+
+def _require_passed(report: Report, address: str) -> None:
     if report.failed:
         raise CommandError(
-            f"{action} at {address} is not conformant",
+            f"{report.action} at {address} is not conformant",
             f"{len(report.failed)} of {len(report.results)} cases fail: {', '.join(report.failed)}",
             "See the failed calls above; docs/explanation/failure-modes.md explains the faults.",
         )
     if report.unwaived:
         missing = [each.message for each in report.results if set(each.unchecked) - report.waived]
         raise CommandError(
-            f"{action} at {address} was checked only in part",
+            f"{report.action} at {address} was checked only in part",
             "; ".join(dict.fromkeys(missing)),
             f"Supply what is missing, or add --waive {' --waive '.join(report.unwaived)}",
         )
@@ -210,14 +221,15 @@ def _signing_key() -> bytes:
 
 async def _run_cases(address: str, subject: ActionUnderTest) -> Report:
     target: Target
+    cases = LOCAL_PIVOT_CASES if subject.is_local_pivot else CASES
     if _is_url(address):
         # Only these cases need aiohttp, which takes long to import.
         from trypact.testing._conformance_suite.http_target import HttpTarget
         from trypact.testing._conformance_suite.signature_cases import SIGNATURE_CASES
 
-        target, cases = HttpTarget(address, _signing_key()), (*CASES, *SIGNATURE_CASES)
+        target, cases = HttpTarget(address, _signing_key()), (*cases, *SIGNATURE_CASES)
     else:
-        target, cases = RemoteTarget(address), CASES
+        target = RemoteTarget(address)
     try:
         return await run_cases(target, subject, cases)
     except Unreachable as error:
@@ -226,7 +238,17 @@ async def _run_cases(address: str, subject: ActionUnderTest) -> Report:
     except NotServed as error:
         what = f"{address} does not serve {subject.action} ({subject.kind})"
         fix = "Pass the address of a participant, and an action and a --kind that it serves."
+        if subject.kind is not Kind.SAGA:
+            fix += f" A local pivot needs --kind {_LOCAL_PIVOT}."
         raise CommandError(what, str(error), fix, USAGE) from error
+    except IsLocalPivot as error:
+        raise CommandError(
+            f"{subject.action} is a local pivot",
+            "it refuses each Try that could be cancelled",
+            f"Pass --kind {_LOCAL_PIVOT}; "
+            "see docs/how-to/test-your-participant.md#test-a-local-pivot",
+            USAGE,
+        ) from error
     finally:
         await target.close()
 

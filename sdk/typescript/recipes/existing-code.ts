@@ -3,12 +3,13 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 
 import type pg from "pg";
-import { type Call, Participant } from "trypact";
+import { type Call, Participant, Refuse } from "trypact";
 import { DataSource, type EntityManager, EntitySchema, type FindOneOptions } from "typeorm";
 
 import { isPostgres, listeners, postgresPool, url } from "./stock.js";
 
 type Db = Pick<pg.PoolClient, "query">;
+type Draft = { buyer: string; coupon: string };
 
 const currentTenant = new AsyncLocalStorage<string>();
 
@@ -45,6 +46,22 @@ function serveTenants() {
   listeners.set("tenant-filter", shop.listener);
 }
 
+async function save(db: Db, { buyer, coupon }: Draft): Promise<number> {
+  const cart = await db.query("DELETE FROM carts WHERE buyer = $1 RETURNING cents", [buyer]);
+  const used = await db.query("DELETE FROM coupons WHERE code = $1", [coupon]);
+  if (!cart.rowCount || !used.rowCount) throw new Refuse("gone");
+  const insert = "INSERT INTO orders (cents) VALUES ($1) RETURNING id";
+  return (await db.query(insert, [cart.rows[0].cents])).rows[0].id;
+}
+
+function serveOrders() {
+  const pool = postgresPool();
+  const order = new Participant(pool);
+  order.localPivot<Draft>("order.save", { try: (db, call) => save(db, call.payload) });
+  order.localPivot<Draft>("order.on_pool", { try: (_, call) => save(pool, call.payload) });
+  listeners.set("saved-orders", order.listener);
+}
+
 async function serveVersions() {
   const Item = new EntitySchema<{ sku: string; free: number; version: number }>({
     name: "item",
@@ -78,5 +95,6 @@ async function serveVersions() {
 
 if (isPostgres) {
   serveTenants();
+  serveOrders();
   await serveVersions();
 }

@@ -1,14 +1,19 @@
-"""Existing code as a handler: a tenant filter and a version column."""
+"""Existing code as a handler: a tenant filter, a version column, and a "save the order" method."""
 
+import asyncio
 import json
 import secrets
+import shlex
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
+from trypact.testing._probes import NEVER_CHANGED, OUTSIDE_THE_FENCE
 
 from tests.sdk.languages.recipes import start_recipes
+from tests.support import cli
 from tests.support.call_sequences import StockAction
 from tests.support.language_services import (
     TOOL_SECONDS_MAX,
@@ -17,8 +22,10 @@ from tests.support.language_services import (
     execute,
     install_fence,
 )
+from tests.support.pages import sections
 from tests.support.routines import body
 from tests.support.servers.postgres import PostgresServer
+from tests.support.servers.programs import require
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
@@ -26,6 +33,10 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 TABLES = (
     "CREATE TABLE goods (sku text, tenant text, free int DEFAULT 10, held int DEFAULT 0)",
     "CREATE TABLE item (sku text PRIMARY KEY, free int DEFAULT 10, version int DEFAULT 1)",
+    "CREATE TABLE carts (buyer text PRIMARY KEY, cents int)",
+    "CREATE TABLE coupons (code text PRIMARY KEY)",
+    "CREATE TABLE orders (id serial PRIMARY KEY, cents int)",
+    "CREATE TABLE revenue AS SELECT 0 AS total",
 )
 TENANTS = ("acme", "bolt")
 OK = {"ok": None}
@@ -33,6 +44,8 @@ GO = pytest.param("go", marks=pytest.mark.go)
 JAVA = pytest.param("java", marks=pytest.mark.maven)
 TYPESCRIPT = pytest.param("typescript", marks=pytest.mark.node)
 each_library = pytest.mark.parametrize("library", [GO, JAVA, TYPESCRIPT])
+# For tests of the conformance suite itself.
+one_library = pytest.mark.parametrize("library", [GO])
 
 
 @pytest.fixture(scope="module")
@@ -147,3 +160,103 @@ def test_version_column_does_not_replace_a_row_lock(service: Service, library: s
 
     assert take_during_another_sale(service, "shop.optimistic") == without_lock[library]
     assert take_during_another_sale(service, "shop.locked") == (OK, 4)
+
+
+# ---------------------------------------------------------------- conformance of a local pivot
+
+
+async def conformance(service: Service, action: str, *options: str) -> cli.Result:
+    """Run the guide's script and command. The options override those of the guide."""
+    seed, command = sections("docs/how-to/test-your-participant.md")["Test a local pivot"]
+    execute(service.database_url, seed.text)
+    psql = require("postgres")[0].resolve().with_name("psql")
+    arguments = [
+        each.replace("psql", f"{psql} -X").replace("$DATABASE_URL", service.database_url)
+        for each in (*shlex.split(command.text.replace("\\\n", ""))[4:], *options)
+    ]
+    arguments += ["--request-timeout", f"{SECONDS_MAX:g}s", "--output", "json"]
+    address = f"{service.url}/saved-orders"
+    return await cli.run("conformance", address, action, *arguments, secret=service.secret)
+
+
+def messages(result: cli.Result, status: str) -> dict[str, str]:
+    return {
+        each["case"]: each["message"] for each in json.loads(result.out) if each["status"] == status
+    }
+
+
+@each_library
+async def test_conformance_passes_a_local_pivot_that_consumes_a_cart(service: Service) -> None:
+    result = await conformance(service, "order.save")
+
+    assert result.code == 0, result
+    assert list(messages(result, "not checked")) == ["crash-after-pivot", "lost-update-in-try"]
+    assert list(messages(result, "not applicable")) == ["decimal-places"]
+
+
+@pytest.mark.soak
+@one_library
+async def test_conformance_restarts_a_local_pivot(service: Service, tmp_path: Path) -> None:
+    request = tmp_path / "restart"
+
+    async def restart_on_request() -> None:
+        await asyncio.to_thread(wait_until, request.exists)
+        # On this thread, because a process ends with the thread that has started it.
+        service.kill()
+        service.start()
+        request.unlink()
+
+    command = f"touch {request}; while [ -e {request} ]; do sleep 0.05; done"
+    result, _ = await asyncio.gather(
+        conformance(service, "order.save", "--restart", command),
+        restart_on_request(),
+    )
+
+    assert "crash-after-pivot" in messages(result, "passed")
+
+
+@each_library
+async def test_conformance_fails_a_local_pivot_outside_the_fence(service: Service) -> None:
+    result = await conformance(service, "order.on_pool")
+
+    assert (result.code, messages(result, "failed")["atomicity"]) == (1, OUTSIDE_THE_FENCE)
+
+
+@each_library
+@pytest.mark.parametrize("kind", ["saga", "tcc"])
+async def test_conformance_names_the_kind_of_a_local_pivot(service: Service, kind: str) -> None:
+    result = await conformance(service, "order.save", "--kind", kind)
+
+    assert result.code == 2
+    assert "--kind local-pivot" in " ".join(result.err.split())
+
+
+@one_library
+async def test_conformance_fails_a_local_pivot_without_locks(service: Service) -> None:
+    probe = "psql '$DATABASE_URL' -c 'TABLE revenue'"
+
+    result = await conformance(
+        service, "order.unlocked", "--probe", probe, "--refused-payload", "{}"
+    )
+
+    assert list(messages(result, "failed")) == ["double-spending", "lost-update-in-try"]
+
+
+@pytest.mark.soak
+@one_library
+async def test_conformance_fails_a_saga_step_as_a_local_pivot(service: Service) -> None:
+    result = await conformance(service, "order.step")
+
+    assert list(messages(result, "failed")) == ["cancellable-try", "cancel-after-pivot"]
+
+
+@pytest.mark.soak
+@one_library
+async def test_conformance_needs_carts_and_a_probe_for_a_local_pivot(service: Service) -> None:
+    no_cart = await conformance(service, "order.save", "--payload", '{"buyer": "", "coupon": ""}')
+    blind = await conformance(service, "order.save", "--probe", "true")
+
+    assert messages(no_cart, "passed") == {}
+    assert "numbers 1 to 200" in messages(no_cart, "failed")["atomicity"]
+    assert messages(blind, "failed") == {"atomicity": NEVER_CHANGED}
+    assert {"duplicate-pivot", "concurrent-tries"} <= messages(blind, "not checked").keys()

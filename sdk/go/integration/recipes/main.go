@@ -234,6 +234,7 @@ func main() {
 	serveLocks(ownDB, dialect)
 	serveBatches(db, dialect)
 	serveTenants(db, dialect)
+	serveOrders(db, dialect)
 	serveSQLAndGormCarts(orm, dialect)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
 	log.Print("listening on ", listener.Addr())

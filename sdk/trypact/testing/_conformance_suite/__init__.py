@@ -33,7 +33,7 @@ from trypact.testing._log_folding import folded_log
 from trypact.testing._probes import read
 
 # If one of these cases fails, the later cases do not run.
-_PREREQUISITES = ("try-and-cancel", "duplicate-delivery")
+_PREREQUISITES = ("try-and-cancel", "duplicate-delivery", "duplicate-pivot")
 # The delays before the repetitions of a failed request for the description.
 _DESCRIBE_DELAYS_S = (0.05, 0.25)
 
@@ -134,7 +134,8 @@ async def run_cases(
 ) -> Report:
     """Run the cases for the kind of the action.
 
-    Raises Unreachable, and NotServed if the participant does not have the action.
+    Raises Unreachable, NotServed if the participant does not have the action, and IsLocalPivot
+    if a local pivot is tested as an ordinary step.
     """
     return await _run_for_each(target, [subject], cases)
 

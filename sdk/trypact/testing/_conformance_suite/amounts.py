@@ -18,10 +18,9 @@ from typing import Any
 from trypact_coordinator.core.comparison import is_json
 from trypact_coordinator.core.events import Ok, Pending
 
-from trypact._enums import Kind, Operation
+from trypact._enums import Operation
 from trypact.testing._conformance_suite.case_run import (
     CANCEL_MUST,
-    DELIVER_MUST,
     Branch,
     CaseRun,
     Failed,
@@ -81,8 +80,7 @@ async def decimal_places(case: CaseRun) -> None:
     fields = dict(_amounts(case.branch().payload, case.subject.fits_request))
     if not fields:
         raise NotApplicable(_NO_AMOUNT)
-    has_cancel = case.subject.kind in (Kind.TCC, Kind.SAGA)
-    case.require_visible(Operation.TRY if has_cancel else Operation.DELIVER)
+    case.require_visible(case.subject.first_operation)
     checked = [await _check(case, field, places) for field, places in fields.items()]
     if not any(checked):
         raise NotChecked(_NOT_SEEN, "decimal-places")
@@ -110,7 +108,7 @@ def _amounts(payload: bytes, fits_request: Callable[[bytes], bool]) -> Iterator[
 
 async def _check(case: CaseRun, field: _Field, places_max: int) -> bool:
     """Send an amount for each number of places. Return whether any could have shown a fault."""
-    has_cancel = case.subject.kind in (Kind.TCC, Kind.SAGA)
+    has_cancel = case.subject.has_cancel
     # The numbers of the business state that each accepted call has changed by its amount.
     balances: set[Position] | None = None
     amounts: set[Decimal] = set()
@@ -121,7 +119,7 @@ async def _check(case: CaseRun, field: _Field, places_max: int) -> bool:
         branch = case.branch(payload=partial(_payload, case, field, places))
         case.trace[:] = [f"the payload is {branch.payload.decode(errors='replace')}"]
         before, amount = state, field.amount(branch.payload)
-        is_accepted = await _send(case, branch, has_cancel=has_cancel)
+        is_accepted = await _send(case, branch)
         after = state = await case.business_state() if is_accepted else before
         if has_cancel:
             await case.expect_ok(Operation.CANCEL, branch, CANCEL_MUST)
@@ -143,11 +141,11 @@ def _payload(case: CaseRun, field: _Field, places: int, number: int) -> bytes:
     return field.with_places(case.subject.payload(number), places)
 
 
-async def _send(case: CaseRun, branch: Branch, *, has_cancel: bool) -> bool:
+async def _send(case: CaseRun, branch: Branch) -> bool:
     """Return whether the action accepts a branch. It may refuse the amount, or fail."""
-    answer = await case.call(Operation.TRY if has_cancel else Operation.DELIVER, branch)
-    if isinstance(answer, Pending) and not has_cancel:
-        await case.expect_ok(Operation.DELIVER, branch, DELIVER_MUST)
+    answer = await case.call(case.subject.first_operation, branch)
+    if isinstance(answer, Pending) and not case.subject.has_cancel:
+        await case.begin(branch)
         return True
     return isinstance(answer, Ok)
 

@@ -64,6 +64,11 @@ TRY_MUST = "Pass a payload that this action accepts."
 CONFIRM_MUST = "Confirm must always succeed: the transaction is decided and cannot be undone."
 CANCEL_MUST = "Cancel must always succeed, or the effects of Try are never undone."
 DELIVER_MUST = "A delivery must always succeed: the coordinator retries it until then."
+PIVOT_MUST = (
+    "Pass a payload that this action accepts. Nothing undoes a local pivot, so if it consumes a "
+    "cart or a coupon, create those with the numbers 1 to 200 before each run, and name them with "
+    "%n in the payload."
+)
 
 
 @dataclass(frozen=True)
@@ -94,6 +99,27 @@ class ActionUnderTest:
     # The names of the checks that may be omitted.
     waived: Collection[str] = ()
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+    # Whether the action is a saga step whose Try decides the transaction, and has no Cancel.
+    is_local_pivot: bool = False
+
+    @property
+    def first_operation(self) -> Operation:
+        """The operation that begins a branch."""
+        return Operation.TRY if self.kind in (Kind.TCC, Kind.SAGA) else Operation.DELIVER
+
+    @property
+    def has_cancel(self) -> bool:
+        """Whether a Cancel undoes the first operation."""
+        return self.first_operation is Operation.TRY and not self.is_local_pivot
+
+    def why_ok(self, operation: Operation) -> str:
+        """Return why an operation must succeed, for the message about its refusal."""
+        return {
+            Operation.TRY: PIVOT_MUST if self.is_local_pivot else TRY_MUST,
+            Operation.CONFIRM: CONFIRM_MUST,
+            Operation.CANCEL: CANCEL_MUST,
+            Operation.DELIVER: DELIVER_MUST,
+        }[operation]
 
 
 @dataclass
@@ -117,6 +143,10 @@ class Failed(Exception):
 
 class NotServed(Failed):
     """The participant has no handler for the call. The message lists its actions."""
+
+
+class IsLocalPivot(Exception):
+    """The action is a local pivot, so it has refused a Try that could be cancelled."""
 
 
 class NotApplicable(Exception):
@@ -213,7 +243,7 @@ class CaseRun:
         rehearsal: bool = False,
         slow_commit_ms: int = 0,
     ) -> Answer:
-        """Send one call and return its answer."""
+        """Send one call and return its answer. Raises IsLocalPivot."""
         body = self._body(operation, branch, attempt, not_after_us)
         body.rehearsal = rehearsal
         body.slow_commit = slow_commit_ms > 0
@@ -227,6 +257,13 @@ class CaseRun:
             self._durations[operation].append(asyncio.get_running_loop().time() - sent_at)
         name = ("Rehearsal of " if rehearsal else "") + operation.value.capitalize()
         self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
+        is_cancellable = operation is Operation.TRY and not body.no_cancel
+        if (
+            is_cancellable
+            and isinstance(answer, Refused)
+            and answer.reason.startswith("NOT_A_PIVOT: ")
+        ):
+            raise IsLocalPivot
         return answer
 
     def can_send_batch(self, operation: Operation) -> bool:
@@ -283,6 +320,7 @@ class CaseRun:
         if operation is Operation.TRY:
             deadline_us = clock.now_us() + TRY_TIMEOUT_US
             body.not_after_us = deadline_us if not_after_us is None else not_after_us
+            body.no_cancel = self.subject.is_local_pivot
         return body
 
     def _record(self, line: TraceLine) -> None:
@@ -442,6 +480,11 @@ class CaseRun:
             raise Failed(f"{operation.value.capitalize()} was refused. {reason}")
         return answer.result
 
+    async def begin(self, branch: Branch) -> bytes:
+        """Require that the first operation of a branch succeeds, and return its result."""
+        operation = self.subject.first_operation
+        return await self.expect_ok(operation, branch, self.subject.why_ok(operation))
+
     async def expect_not_ok(
         self, operation: Operation, branch: Branch, reason: str, **options: Any
     ) -> None:
@@ -473,7 +516,7 @@ class CaseRun:
             raise NotChecked(
                 f"{_names(invisible)} did not change the probe; supply a probe that reads these "
                 "writes, and check that they are committed",
-                *("probe" if each is Operation.DELIVER else each.value for each in invisible),
+                *(each.value if self.subject.has_cancel else "probe" for each in invisible),
             )
 
     async def expect_state(self, before: Any, message: str) -> None:

@@ -41,8 +41,8 @@ TRY, CONFIRM, CANCEL, DELIVER = (
 )
 # Repetitions of each concurrent case: a race does not show every time.
 ROUNDS = 10
-# Deliveries have fewer rounds, because nothing undoes them.
-_DELIVERY_ROUNDS = 2
+# Deliveries and local pivots have fewer rounds, because nothing undoes them.
+_ROUNDS_WITHOUT_CANCEL = 2
 _EXPIRED_FOR_US = 60_000_000
 # Bounds for the instants of Inspect: against this machine's clock, and between two instances.
 _RECENT_US, _CLOCK_DIFFERENCE_US = 600_000_000, 1_000_000
@@ -111,24 +111,24 @@ class Case(NamedTuple):
 async def atomicity(case: CaseRun) -> None:
     """The handlers' effects are committed and rolled back with the fence row."""
     first, second, before = case.branch("first"), case.branch("second"), await case.business_state()
-    steps = [(DELIVER, first, DELIVER_MUST)]
-    if case.subject.kind in _WITH_TRY:
-        steps = [(TRY, first, TRY_MUST), (CANCEL, first, CANCEL_MUST)]
+    steps = [(case.subject.first_operation, first)]
+    if case.subject.has_cancel:
+        steps += [(CANCEL, first)]
     if case.subject.kind is Kind.TCC:
-        steps += [(TRY, second, TRY_MUST), (CONFIRM, second, CONFIRM_MUST)]
+        steps += [(TRY, second), (CONFIRM, second)]
     state, effective = before, set()
-    for operation, branch, reason in steps:
-        await case.expect_ok(operation, branch, reason, rehearse=True)
+    for operation, branch in steps:
+        await case.expect_ok(operation, branch, case.subject.why_ok(operation), rehearse=True)
         previous, state = state, await case.business_state()
         if state != previous:
             effective.add(operation)
-    operations = list(dict.fromkeys(operation for operation, _, _ in steps))
+    operations = list(dict.fromkeys(operation for operation, _ in steps))
     case.findings.invisible = set(operations) - effective
     if not effective:
         case.trace.append(f"the business state was always {before!r}")
         raise Failed(NEVER_CHANGED)
     if case.findings.has_external_effects:
-        if case.subject.kind in _WITH_TRY:
+        if case.subject.has_cancel:
             interrupted = case.branch()
             await case.rehearse(TRY, interrupted)
             await case.expect_ok(CANCEL, interrupted, CANCEL_MUST)
@@ -310,18 +310,25 @@ async def concurrent_try_and_cancel(case: CaseRun) -> None:
 
 async def concurrent_deliveries(case: CaseRun) -> None:
     """Two concurrent calls of a delivery have one effect and one result."""
+    await check_concurrent_duplicates(case, "delivery")
+
+
+async def check_concurrent_duplicates(case: CaseRun, noun: str) -> None:
+    """Check the only operation of an action without a Cancel, which messages call `noun`."""
+    operation = case.subject.first_operation
+    reason = case.subject.why_ok(operation)
     states = [await case.business_state()]
-    # Lone deliveries before and after each round show the size of one effect.
-    for is_round in (False, *(True, False) * _DELIVERY_ROUNDS):
+    # Lone calls before and after each round show the size of one effect.
+    for is_round in (False, *(True, False) * _ROUNDS_WITHOUT_CANCEL):
         if is_round:
-            results = await _twice(case, DELIVER, case.branch(), DELIVER_MUST, is_slow=True)
+            results = await _twice(case, operation, case.branch(), reason, is_slow=True)
             case.expect_equal(
-                results, "Two concurrent calls of a delivery returned different results."
+                results, f"Two concurrent calls of a {noun} returned different results."
             )
         else:
-            await case.expect_ok(DELIVER, case.branch(), DELIVER_MUST)
+            await case.begin(case.branch())
         states.append(await case.business_state())
-    case.require_visible(DELIVER)
+    case.require_visible(operation)
     changes = list(map(rounded_changes, states, states[1:]))
     steps = common_steps(changes[::2])
     effects = {
@@ -329,7 +336,7 @@ async def concurrent_deliveries(case: CaseRun) -> None:
     }
     if effects == {2}:
         case.trace.append(f"the business state was {states[1]!r} and is {states[2]!r}")
-        raise Failed("Two concurrent calls of a delivery had twice the effect of one call.")
+        raise Failed(f"Two concurrent calls of a {noun} had twice the effect of one call.")
     if not common_steps(changes):
         raise NotChecked(lost_updates.NO_COUNTER, "probe")
 
@@ -495,12 +502,10 @@ async def inspect_branches(case: CaseRun) -> None:
             "participant is ready. A participant without Describe must answer "
             "UNIMPLEMENTED over gRPC, and the error no_handler over HTTP."
         )
-    if case.subject.kind in _DELIVERIES:
-        await case.expect_ok(DELIVER, branch, DELIVER_MUST)
-        await expect(FenceStatus.DELIVERED)
+    await case.begin(branch)
+    await expect(FenceStatus.DELIVERED if case.subject.kind in _DELIVERIES else FenceStatus.TRIED)
+    if not case.subject.has_cancel:
         return
-    await case.expect_ok(TRY, branch, TRY_MUST)
-    await expect(FenceStatus.TRIED)
     await case.expect_ok(CANCEL, branch, CANCEL_MUST)
     await expect(FenceStatus.CANCELLED)
     branch = case.branch()
@@ -514,15 +519,13 @@ async def inspect_branches(case: CaseRun) -> None:
 
 async def inspect_changes(case: CaseRun) -> None:
     """Inspect lists a branch that has changed at the given instant or later."""
-    has_try = case.subject.kind in _WITH_TRY
+    change = CANCEL if case.subject.has_cancel else case.subject.first_operation
     # A row that was created before the instant counts too.
-    branch = await _tried(case) if has_try else case.branch()
+    branch = await _tried(case) if change is CANCEL else case.branch()
     try:
         before = await case.inspect(branch)
     finally:
-        await case.expect_ok(
-            CANCEL if has_try else DELIVER, branch, CANCEL_MUST if has_try else DELIVER_MUST
-        )
+        await case.expect_ok(change, branch, case.subject.why_ok(change))
     rows = (await case.inspect(branch)).rows
     if not rows or rows[0].changed_at < before.now - _CLOCK_DIFFERENCE_US:
         raise Failed("Inspect must return the row, with the time of its last change.")
@@ -586,23 +589,26 @@ _WITH_TRY = frozenset({Kind.TCC, Kind.SAGA})
 _DELIVERIES = frozenset({Kind.MESSAGE, Kind.NOTICE})
 
 
-def _require_probe(subject: ActionUnderTest) -> None:
+def require_probe(subject: ActionUnderTest) -> None:
+    """Raise NotChecked without a probe."""
     if subject.probe is None:
         raise NotChecked(NO_PROBE, "probe")
 
 
-def _require_restart(subject: ActionUnderTest) -> None:
+def require_restart(subject: ActionUnderTest) -> None:
+    """Raise NotChecked without a way to restart the participant."""
     if subject.restart is None:
         raise NotChecked("supply a way to restart the participant", "restart")
 
 
-def _require_refused_payload(subject: ActionUnderTest) -> None:
+def require_refused_payload(subject: ActionUnderTest) -> None:
+    """Raise NotChecked without a refused payload."""
     if subject.refused_payload is None:
         raise NotChecked("supply a payload that the action refuses", "refused-payload")
 
 
 CASES: tuple[Case, ...] = (
-    Case(atomicity, frozenset(Kind), _require_probe),
+    Case(atomicity, frozenset(Kind), require_probe),
     Case(try_and_cancel, _WITH_TRY, observes=TRY),
     Case(try_and_confirm, _TCC),
     Case(duplicate_try, _WITH_TRY, observes=TRY),
@@ -619,25 +625,25 @@ CASES: tuple[Case, ...] = (
     Case(concurrent_cancels, _WITH_TRY, observes=CANCEL),
     Case(concurrent_try_and_cancel, _WITH_TRY),
     Case(similar_ids, _WITH_TRY),
-    Case(repeated_refusal, _WITH_TRY, _require_refused_payload),
+    Case(repeated_refusal, _WITH_TRY, require_refused_payload),
     Case(declined_try, _WITH_TRY),
     Case(duplicate_delivery, _DELIVERIES, observes=DELIVER),
     Case(concurrent_deliveries, _DELIVERIES),
     Case(inspect_branches, frozenset(Kind)),
     Case(inspect_changes, frozenset(Kind)),
     Case(skip_branch, frozenset(Kind)),
-    Case(crash_between_calls, _WITH_TRY, _require_restart),
-    Case(crash_after_confirm, _TCC, _require_restart),
-    Case(crash_after_delivery, _DELIVERIES, _require_restart, observes=DELIVER),
+    Case(crash_between_calls, _WITH_TRY, require_restart),
+    Case(crash_after_confirm, _TCC, require_restart),
+    Case(crash_after_delivery, _DELIVERIES, require_restart, observes=DELIVER),
     Case(amounts.decimal_places, frozenset(Kind)),
-    Case(lost_updates.lost_update_in_try, _WITH_TRY, _require_probe),
-    Case(lost_updates.lost_update_in_cancel, _WITH_TRY, _require_probe),
+    Case(lost_updates.lost_update_in_try, _WITH_TRY, require_probe),
+    Case(lost_updates.lost_update_in_cancel, _WITH_TRY, require_probe),
     Case(batches.duplicates_in_batch, frozenset(Kind), applies_to=batches.can_send_batch),
     Case(batches.late_tries_in_batch, _WITH_TRY, applies_to=batches.can_send_batch),
     Case(batches.refusals_in_batch, frozenset(Kind), applies_to=batches.has_batch_handler),
     Case(batches.results_in_batch, frozenset(Kind), applies_to=batches.has_batch_handler),
     # These come late, because they may use up most of a limited stock.
-    Case(lost_updates.lost_update_in_confirm, _TCC, _require_probe),
-    Case(lost_updates.lost_update_in_delivery, _DELIVERIES, _require_probe),
+    Case(lost_updates.lost_update_in_confirm, _TCC, require_probe),
+    Case(lost_updates.lost_update_in_delivery, _DELIVERIES, require_probe),
     Case(overselling.overselling, _WITH_TRY, runs_last=True),
 )

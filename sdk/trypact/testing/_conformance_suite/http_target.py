@@ -178,12 +178,13 @@ class HttpTarget:
 
 
 def _call_of(operation: Operation, body: participant_pb2.BranchCall) -> Call:
+    is_cancellable = operation is Operation.TRY and not body.no_cancel
     return Call(
         body.xid,
         BranchSpec(body.branch_id, transaction.Kind(body.kind), body.action, body.payload),
         transaction.Operation[operation.name],
         body.attempt,
-        transaction.Decision.CONFIRM,
+        transaction.Decision.UNDECIDED if is_cancellable else transaction.Decision.CONFIRM,
         timeout_ms=round(CALL_TIMEOUT_S * 1000),
         not_after=body.not_after_us,
         metadata=tuple(body.metadata.items()),

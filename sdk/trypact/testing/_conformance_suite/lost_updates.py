@@ -19,8 +19,6 @@ from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
 from trypact._enums import Operation
 from trypact.testing._conformance_suite.case_run import (
     CANCEL_MUST,
-    CONFIRM_MUST,
-    DELIVER_MUST,
     Branch,
     CaseRun,
     Failed,
@@ -62,11 +60,6 @@ NO_COUNTER = (
     "supply payloads with one amount, and a probe with a number that each call changes by the same "
     "step, without checksums, ids or timestamps"
 )
-_MUST_SUCCEED = {
-    Operation.CONFIRM: CONFIRM_MUST,
-    Operation.CANCEL: CANCEL_MUST,
-    Operation.DELIVER: DELIVER_MUST,
-}
 
 _Send = Callable[[Sequence[Branch]], Awaitable[list[Answer]]]
 
@@ -141,8 +134,14 @@ async def lost_update_in_confirm(case: CaseRun) -> None:
 
 async def lost_update_in_delivery(case: CaseRun) -> None:
     """Concurrent deliveries of different branches all take effect."""
-    case.require_visible(Operation.DELIVER)
-    overlap, changes = await _count(case, Operation.DELIVER, iter(new_branches(case, _COUNTED_MAX)))
+    await check_only_operation(case)
+
+
+async def check_only_operation(case: CaseRun) -> None:
+    """Look for a lost update in an action without a Cancel: a message or a local pivot."""
+    operation = case.subject.first_operation
+    case.require_visible(operation)
+    overlap, changes = await _count(case, operation, iter(new_branches(case, _COUNTED_MAX)))
     _judge_counts(case, overlap, changes)
 
 
@@ -254,9 +253,9 @@ async def _at_once(case: CaseRun, operation: Operation, branches: Sequence[Branc
 
 
 async def succeed_in_turn(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> None:
-    """Call an operation other than Try for one branch after another, and require success."""
+    """Call an operation for one branch after another, and require success."""
     for branch in branches:
-        await case.expect_ok(operation, branch, _MUST_SUCCEED[operation])
+        await case.expect_ok(operation, branch, case.subject.why_ok(operation))
 
 
 async def _finish(

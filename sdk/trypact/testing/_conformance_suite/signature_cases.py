@@ -8,11 +8,10 @@ from trypact_coordinator.core.transaction import Failure
 from trypact._enums import Kind
 from trypact._protocol.signatures import TOLERANCE_S
 from trypact.testing._conformance_suite.case_run import CANCEL_MUST, CaseRun, Failed
-from trypact.testing._conformance_suite.cases import CANCEL, DELIVER, TRY, Case
+from trypact.testing._conformance_suite.cases import CANCEL, TRY, Case
 from trypact.testing._conformance_suite.http_target import HttpTarget, Signing
 
 _OTHER_KEY = b"the key of another participant"
-_WITH_TRY = (Kind.TCC, Kind.SAGA)
 
 
 async def unsigned_call(case: CaseRun) -> None:
@@ -36,7 +35,7 @@ async def replayed_call(case: CaseRun) -> None:
 async def two_signatures(case: CaseRun) -> None:
     """A call with two signatures succeeds if either matches, as during a rotation."""
     target = _target(case)
-    operation = CANCEL if case.subject.kind in _WITH_TRY else DELIVER
+    operation = CANCEL if case.subject.has_cancel else case.subject.first_operation
     for keys in ([target.key, _OTHER_KEY], [_OTHER_KEY, target.key]):
         branch = case.branch()
         with target.signing_with(Signing(keys)):
@@ -46,17 +45,17 @@ async def two_signatures(case: CaseRun) -> None:
 
 
 async def _expect_rejected(case: CaseRun, how: str, signing: Signing) -> None:
-    """Forge a Cancel, whose effect the next Try shows even without a probe, or a delivery."""
+    """Forge a Cancel, whose effect the next Try shows even without a probe, or the only call."""
     branch, before = case.branch(), await case.business_state()
-    has_try = case.subject.kind in _WITH_TRY
+    has_cancel = case.subject.has_cancel
     with _target(case).signing_with(signing):
-        answer = await case.call(CANCEL if has_try else DELIVER, branch)
+        answer = await case.call(CANCEL if has_cancel else case.subject.first_operation, branch)
     if not _is_rejected(answer):
         raise Failed(
             f"A call {how} must get the status 401. Otherwise every process that reaches the URL "
             "can confirm and cancel branches."
         )
-    if has_try:
+    if has_cancel:
         await case.expect_ok(TRY, branch, f"The Cancel {how} has reached the fence.")
         await case.expect_ok(CANCEL, branch, CANCEL_MUST)
     await case.expect_state(before, f"A call {how} had an effect.")

@@ -7,19 +7,24 @@ import jakarta.persistence.Id;
 import jakarta.persistence.LockModeType;
 import jakarta.persistence.PersistenceContext;
 import jakarta.persistence.Version;
+import java.util.List;
 import java.util.Objects;
 import java.util.function.Consumer;
 import javax.sql.DataSource;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.transaction.PlatformTransactionManager;
 import trypact.Call;
 import trypact.Handler;
 import trypact.Participant;
+import trypact.Refusal;
 import trypact.spring.SpringTransactions;
 
 /** The actions of tests/sdk/languages/test_existing_code.py. */
 public class ExistingCode {
+  public record Draft(String buyer, String coupon) {}
+
   @Entity(name = "item")
   public static class Item {
     @Id String sku;
@@ -59,6 +64,7 @@ public class ExistingCode {
 
   void serve(HttpServer server) {
     Shop.mount(server, "tenant-filter", tenants());
+    Shop.mount(server, "saved-orders", orders());
     Shop.mount(server, "versions", versions());
   }
 
@@ -94,6 +100,25 @@ public class ExistingCode {
       work.accept(call.payload());
       return call.ok();
     };
+  }
+
+  private Participant orders() {
+    var order = new Participant(Shop.CLIENT, new SpringTransactions(tm, db));
+    // Spring's transaction does not cover another data source.
+    var pool = new JdbcTemplate(new DelegatingDataSource(db));
+    order.localPivot("order.save", Draft.class, call -> call.result(save(jdbc, call.payload())));
+    order.localPivot("order.on_pool", Draft.class, call -> call.result(save(pool, call.payload())));
+    return order;
+  }
+
+  private static long save(JdbcTemplate jdbc, Draft draft) {
+    String delete = "DELETE FROM carts WHERE buyer = ? RETURNING cents";
+    List<Long> cart = jdbc.queryForList(delete, Long.class, draft.buyer());
+    if (cart.isEmpty() || jdbc.update("DELETE FROM coupons WHERE code = ?", draft.coupon()) == 0) {
+      throw new Refusal("gone");
+    }
+    String insert = "INSERT INTO orders (cents) VALUES (?) RETURNING id";
+    return jdbc.queryForObject(insert, Long.class, cart.get(0));
   }
 
   private Participant versions() {
