@@ -19,9 +19,9 @@ export function postgresPool() {
 
 /** Returns a pool for a participant with Drizzle or Kysely. */
 export function mysqlPool() {
-  const pool = createPool(url);
-  pool.on("connection", (connection) => connection.query("SET autocommit = 0"));
-  return pool;
+  const handlerPool = createPool(url);
+  handlerPool.on("connection", (connection) => connection.query("SET autocommit = 0"));
+  return handlerPool;
 }
 
 export type Change = { sku: string; free: number; held: number };
