@@ -29,7 +29,7 @@ func (r Request) toWire() (wireRequest, error) {
 	request := wireRequest{Name: r.Name, TimeoutMs: timeoutMs, Labels: r.Labels, Metadata: r.Metadata}
 	for i, branch := range r.Branches {
 		if branch.Pivot && branch.Kind == "" {
-			branch = branch.asStepAfter(r.Branches[:i])
+			branch = branch.asStepAfter(r.Branches[:i], branchIDs(r.Branches))
 		}
 		converted, err := branch.toWire()
 		if err != nil {
@@ -41,15 +41,30 @@ func (r Request) toWire() (wireRequest, error) {
 }
 
 // asStepAfter returns a saga step that also runs after the tcc and saga branches among earlier.
-func (b Branch) asStepAfter(earlier []Branch) Branch {
+func (b Branch) asStepAfter(earlier []Branch, ids []string) Branch {
 	b.Kind = KindSaga
 	b.After = slices.Clone(b.After)
-	for _, other := range earlier {
-		if id := other.defaultID(); !other.isDelivery() && !slices.Contains(b.After, id) {
+	for i, other := range earlier {
+		if id := ids[i]; !other.isDelivery() && !slices.Contains(b.After, id) {
 			b.After = append(b.After, id)
 		}
 	}
 	return b
+}
+
+// branchIDs returns the ids that the coordinator gives the branches of a one-shot transaction.
+func branchIDs(branches []Branch) []string {
+	ids := make([]string, len(branches))
+	for i, branch := range branches {
+		ids[i] = branch.ID
+	}
+	isUsed := func(id string) bool { return slices.Contains(ids, id) }
+	for i, branch := range branches {
+		if branch.ID == "" {
+			ids[i] = freeID(branch.defaultID(), isUsed)
+		}
+	}
+	return ids
 }
 
 type wireBranch struct {

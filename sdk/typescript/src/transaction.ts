@@ -1,6 +1,7 @@
 // Branches and transactions as an initiator sees them, and their forms on the wire.
 
 import { checkDuration, checkOptions, withoutWireNames } from "./options.js";
+import { freeId } from "./run.js";
 
 export type Kind = "tcc" | "saga" | "message" | "notice";
 export type Decision = "undecided" | "confirm" | "cancel";
@@ -122,9 +123,18 @@ export function encodeBranches(branches: readonly Branch[]): WireBranch[] {
   return branches.map((branch, index) => {
     const encoded = encodeBranch(branch);
     if (!branch.pivot || branch.kind) return encoded;
-    const earlier = branches.slice(0, index).filter((other) => !isDelivery(other));
-    const ids = earlier.map((other) => other.id ?? verbOf(other));
+    const ids = idsOf(branches).filter((_, at) => at < index && !isDelivery(branches[at]!));
     return { ...encoded, kind: "saga", after: [...new Set([...(branch.after ?? []), ...ids])] };
+  });
+}
+
+/** Returns the ids that the coordinator gives the branches of a one-shot transaction. */
+function idsOf(branches: readonly Branch[]): string[] {
+  const used = new Set(branches.map(({ id }) => id));
+  return branches.map((branch) => {
+    const id = branch.id || freeId(verbOf(branch), used);
+    used.add(id);
+    return id;
   });
 }
 

@@ -118,7 +118,9 @@ public final class Branch {
   static List<ObjectNode> encodeAll(Branch[] branches, Payloads payloads) {
     var encoded = new ArrayList<ObjectNode>();
     var earlier = new ArrayList<String>();
-    for (Branch branch : branches) {
+    List<String> ids = idsOf(branches);
+    for (int i = 0; i < branches.length; i++) {
+      Branch branch = branches[i];
       ObjectNode fields = branch.encode(payloads);
       if (branch.followsEarlier) {
         var after = new LinkedHashSet<String>();
@@ -127,11 +129,25 @@ public final class Branch {
         fields.putPOJO("after", after);
       }
       if (!branch.isDelivery()) {
-        earlier.add(fields.path("id").asText(verbOf(fields)));
+        earlier.add(ids.get(i));
       }
       encoded.add(fields);
     }
     return encoded;
+  }
+
+  /** Returns the ids that the coordinator gives the branches of a one-shot transaction. */
+  private static List<String> idsOf(Branch[] branches) {
+    var ids = new ArrayList<String>();
+    for (Branch branch : branches) {
+      ids.add(branch.fields.path("id").asText(""));
+    }
+    for (int i = 0; i < branches.length; i++) {
+      if (ids.get(i).isEmpty()) {
+        ids.set(i, ActiveTransaction.freeId(verbOf(branches[i].fields), ids));
+      }
+    }
+    return ids;
   }
 
   /** Returns the branch as the coordinator receives it. */
