@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"math/rand"
+	"regexp"
+	"slices"
 	"strings"
 	"time"
 )
@@ -13,6 +15,9 @@ const (
 	handlerFailuresMax = 5
 	backoffBase        = 100 * time.Millisecond
 )
+
+// Invalid data, a violated constraint, or the exception of a trigger.
+var violationState = regexp.MustCompile(`^(22|23|P0)...$`)
 
 var errNotAPivot = &Refusal{
 	Reason: "NOT_A_PIVOT: a local pivot cannot be cancelled, so its branch must be the pivot",
@@ -50,7 +55,7 @@ func (e *execution[Tx]) runOrGiveUp(ctx context.Context) error {
 	retryUntil := time.Now().Add(e.call.timeout / 2)
 	for failures := 1; ; failures++ {
 		err := e.run(ctx)
-		if !e.hasRun || !isHandlerFailure(err) {
+		if !e.hasRun || !(isHandlerFailure(err) || isRejectedCommit(err)) {
 			return err
 		}
 		pause := time.Duration(rand.Int63n(int64(backoffBase << (failures - 1))))
@@ -70,4 +75,12 @@ func (e *execution[Tx]) runOrGiveUp(ctx context.Context) error {
 func isHandlerFailure(err error) bool {
 	isAnswer := err == nil || errors.As(err, new(*Refusal)) || errors.As(err, new(RetryLater))
 	return !isAnswer && !errors.Is(err, errLocked) && failureCode(err) == "handler_failed"
+}
+
+// isRejectedCommit reports whether a deferred constraint has failed. The coordinator sees that as an
+// outage, which the deadline ends for an ordinary Try, but not for a pivot.
+func isRejectedCommit(err error) bool {
+	return errors.Is(err, errDatabase) && slices.ContainsFunc(causes(err), func(cause error) bool {
+		return violationState.MatchString(databaseCode(cause))
+	})
 }

@@ -5,13 +5,15 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { Refuse, RetryLater } from "./answers.js";
 import type { ArrivedCall } from "./call.js";
-import { failureOf } from "./fence.js";
+import { causes, DatabaseUnavailable, failureOf } from "./fence.js";
 import { Locked } from "./lock-waits.js";
 import type { Log } from "./log.js";
 
 // The coordinator's limit and back-off for the failing handler of an ordinary Try.
 const FAILURES_MAX = 5;
 const BACKOFF_BASE_MS = 100;
+// Invalid data, a violated constraint, or the exception of a trigger.
+const VIOLATION_STATE = /^(22|23|P0)...$/;
 
 /** Refuses a call of a local pivot that a Cancel could follow, or the Cancel itself. */
 export function refuseAsNoPivot(): never {
@@ -36,8 +38,9 @@ export async function runOrGiveUp<T>(
   for (let failures = 1; ; failures++) {
     try {
       return await run();
-    } catch (error) {
-      if (!hasRun() || !isHandlerFailure(error)) throw error;
+    } catch (thrown) {
+      const error = isRejectedCommit(thrown) ? thrown.cause : thrown;
+      if (!hasRun() || !isHandlerFailure(error)) throw thrown;
       const pauseMs = Math.random() * BACKOFF_BASE_MS * 2 ** (failures - 1);
       if (failures === FAILURES_MAX || performance.now() + pauseMs > retryUntil) {
         log(`trypact: ${call.action} keeps failing in ${call.xid}, so it is refused`, error);
@@ -53,4 +56,15 @@ export async function runOrGiveUp<T>(
 function isHandlerFailure(error: unknown): boolean {
   const isAnswer = [Refuse, RetryLater, Locked].some((type) => error instanceof type);
   return !isAnswer && failureOf(error).error === "handler_failed";
+}
+
+/**
+ * Whether a deferred constraint has failed. The coordinator sees that as an outage, which the
+ * deadline ends for an ordinary Try, but not for a pivot.
+ */
+function isRejectedCommit(error: unknown): error is DatabaseUnavailable {
+  const states = causes(error).map(({ originalCode, code }) => `${originalCode ?? code}`);
+  return (
+    error instanceof DatabaseUnavailable && states.some((state) => VIOLATION_STATE.test(state))
+  );
 }
