@@ -63,10 +63,33 @@ async function work(db: any, call: Call<ReturnType<typeof order>>) {
   if (then === "refuse") throw new Refuse("DECLINED");
   if (then === "raise") throw new RangeError("a private text");
   if (then === "misuse") Buffer.from("", "a private text\n    at private.js:1:1" as "hex");
+  if (then === "crash") throw undefined;
   if (then === "later") throw new RetryLater({ delayMs: 1000 });
   if (then === "sleep") await setTimeout(600);
   if (then === "expire") return new Expiring(result, new Date(Date.now() + 1000));
   return then === "pend" ? PENDING : then === "false" ? false : result;
+}
+
+const runsByXid = new Map<string, number>();
+
+async function save(db: any, call: Call<any>) {
+  const run = (runsByXid.get(call.xid) ?? 0) + 1;
+  runsByXid.set(call.xid, run);
+  const payload = order(call.payload);
+  call.payload.cents++;
+  return work(db, { ...call, attempt: run, payload });
+}
+
+async function place(_: unknown, { payload }: Call<unknown>) {
+  const branches: Branch[] = [
+    { action: "library.work", payload, kind: "message" },
+    { action: "library.work", payload },
+    { action: "library.work", payload },
+    { action: "library.work", payload, id: "step", kind: "saga" },
+    { action: "library.save", payload, id: "order", pivot: true, after: ["work-3", "step"] },
+    { action: "library.work", payload, id: "work-3" },
+  ];
+  await client.execute("order", branches, { xid: "placed" });
 }
 
 function only(type: string) {
@@ -162,6 +185,8 @@ for (const [type, read] of Object.entries(READERS)) {
 serve(library, "library.store_result", storeResult);
 serve(library, "library.read", read);
 serve(library, "library.initiate", initiate);
+serve(library, "library.place", place);
+library.localPivot("library.save", { try: save });
 const verbs = ["work", "hurried", "locking"];
 if (release === "2") {
   const added = ({ cents, tip = 0, fee = 1 }: any) => integer(cents) + integer(tip) + integer(fee);
@@ -181,6 +206,7 @@ const bank = new Participant(databases, {
   database: ({ metadata }) => moved.get(metadata.tenant) ?? metadata.tenant,
 });
 serve(bank, "bank.debit", work, order);
+bank.localPivot("bank.save", { try: save });
 
 async function control(path: string, { name, url, tenant, xid, operation, refuse, undo }: any) {
   if (path === "/add") databases.set(name, open(url, 2));

@@ -353,6 +353,19 @@ test("participant needs a valid secret and a pool", () => {
   }
 });
 
+test("local pivot rejects a Confirm or Cancel that would never run", () => {
+  const participant = new Participant(new pg.Pool());
+  for (const operation of ["confirm", "cancel"]) {
+    const action = { try: async () => 1, [operation]: async () => {} };
+    assert.throws(() => participant.localPivot("order.save", action), /needs only try/);
+  }
+  class Orders {
+    async try() {}
+    async cancel() {}
+  }
+  participant.localPivot("order.save", new Orders());
+});
+
 // The compiler checks that handlers get the connection type of the driver.
 void ((postgres: pg.Pool, other: mysql.Pool) => {
   new Participant(postgres).message("a.b", { deliver: async (db) => db.escapeLiteral("") });

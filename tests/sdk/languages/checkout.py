@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 import httpx
 
 from tests.sdk.languages import builds, wallet
+from tests.support import cli
 from tests.support.language_services import connect, execute, install_fence
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, ServerProcess, free_address, free_port
@@ -24,6 +25,15 @@ CENTS, CENTS_WITH_COUPON = 1800, 1620
 STOCK = 10_000
 NOTE = "Ring twice"
 NO_RESPONSE = 0
+ADMIN_TOKEN = "the-token-of-the-administrator-in-these-tests"
+SCOPES = {
+    "storage": ["participant:storage"],
+    "account": ["participant:account"],
+    "order": [
+        "participant:order",
+        *("initiator:storage.reserve", "initiator:account.pay", "initiator:order.save"),
+    ],
+}
 # The status, and the order's id or the reason of the failure.
 Response = tuple[int, Any]
 
@@ -59,7 +69,8 @@ def _order_service(language: str, url: str) -> tuple[list[str | Path], str]:
 class Shop(AsyncExitStack):
     """A coordinator and the services `storage`, `account` and `order`, as processes.
 
-    The order service reaches its database and the coordinator through proxies.
+    Each service has a token with its `SCOPES`. The order service reaches its database and the
+    coordinator through proxies.
     """
 
     def __init__(self, language: str, database_url: str, folder: Path) -> None:
@@ -73,6 +84,8 @@ class Shop(AsyncExitStack):
         self.processes: dict[str, ServerProcess] = {}
         order, order_database = _order_service(language, self.to_database.url(database_url))
         address = free_address()
+        self._folder = folder
+        (folder / "admin").write_text(ADMIN_TOKEN)
         self._variables = {
             "PORT": str(free_port()),
             "DATABASE_URL": order_database,
@@ -86,6 +99,7 @@ class Shop(AsyncExitStack):
                 *(BIN / "trypact", "serve", "--journal", f"sqlite:///{folder}/journal.db"),
                 *("--listen", address, "--http-listen", urlsplit(self.coordinator_url).netloc),
                 *("--backoff-base", "20ms", "--backoff-cap", "1s"),
+                *("--admin-token-file", folder / "admin"),
             ],
             "storage": [BIN / "trypact", "participant", "serve", EXAMPLE / "storage.toml"],
             "account": [BIN / "trypact", "participant", "serve", EXAMPLE / "account.toml"],
@@ -106,7 +120,10 @@ class Shop(AsyncExitStack):
         await self.enter_async_context(self.to_database)
         await self.enter_async_context(self.to_coordinator)
         await self.start("coordinator")
-        await asyncio.gather(*map(self.start, ("storage", "account", "order")))
+        for name, scopes in SCOPES.items():
+            token = await self.cli("token", "create", name, *(f"--scope={one}" for one in scopes))
+            (self._folder / name).write_text(token.out)
+        await asyncio.gather(*map(self.start, SCOPES))
         first = self.buyer()
 
         async def sells() -> bool:
@@ -115,10 +132,16 @@ class Shop(AsyncExitStack):
         await until(sells, period_s=0.1)
 
     async def start(self, name: str) -> None:
-        variables = {} if name == "coordinator" else self._variables
+        token = {"TRYPACT_TOKEN_FILE": str(self._folder / name)}
+        variables = {} if name == "coordinator" else self._variables | token
         process = self.processes[name] = ServerProcess(self._commands[name], variables)
         self.callback(process.kill)
         await asyncio.to_thread(process.wait_for, "listening on|is registered|Started ")
+
+    async def cli(self, *arguments: str) -> cli.Result:
+        """Run `trypact` as the administrator."""
+        server = self._variables["TRYPACT_SERVER"]
+        return await cli.run(*arguments, server=server, token=ADMIN_TOKEN)
 
     def buyer(self, *, cents: int = 5000, has_coupon: bool = True) -> Buyer:
         """Add a buyer with this balance."""
@@ -156,12 +179,11 @@ class Shop(AsyncExitStack):
     async def check(self) -> None:
         """Wait until all transactions are closed; compare the rows and all recorded responses."""
 
-        def is_idle() -> bool:
-            command: list[str | Path] = [BIN / "trypact", "tx", "list", "--open", "-o", "ids"]
-            listing = ServerProcess(command, {"TRYPACT_SERVER": self._variables["TRYPACT_SERVER"]})
-            return listing.wait() == 0 and not listing.output.strip()
+        async def is_idle() -> bool:
+            listing = await self.cli("tx", "list", "--open", "-o", "ids")
+            return listing.code == 0 and not listing.out.strip()
 
-        await until(lambda: asyncio.to_thread(is_idle), seconds_max=4 * SECONDS_MAX)
+        await until(is_idle, period_s=0.1, seconds_max=4 * SECONDS_MAX)
         faults = [(fault, buyer) for buyer in self.buyers if (fault := self._fault_of(buyer))]
         assert not faults, f"{len(faults)} buyers have wrong rows, such as {faults[:3]}"
         [(orders,)] = self.sql("SELECT COUNT(*) FROM orders")

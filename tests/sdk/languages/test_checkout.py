@@ -11,6 +11,7 @@ import pytest
 
 from tests.sdk.languages import builds
 from tests.sdk.languages.checkout import (
+    ADMIN_TOKEN,
     CENTS_WITH_COUPON,
     LINES,
     NOTE,
@@ -18,6 +19,7 @@ from tests.sdk.languages.checkout import (
     Response,
     Shop,
 )
+from tests.support import cli
 from tests.support.language_services import TOOL_SECONDS_MAX, install_fence
 from tests.support.pages import Block, sections
 from tests.support.repository import ROOT
@@ -116,10 +118,11 @@ async def two_phase_message(shop: Shop) -> None:
     shop.sql("UPDATE stock SET free = free - CASE item WHEN 'tea' THEN 2 ELSE 1 END")
     shop.processes["account"].signal(signal.SIGSTOP)
     lose_next_commit_reply(shop)
+    headers = {"authorization": f"Bearer {ADMIN_TOKEN}"}
     for buyer, status in (stored, 200), (refused, 409):
         body = json.loads(shown.text.replace("ada", buyer.name).replace("WELCOME", buyer.name))
         url = f"{shop.coordinator_url}/v1/transactions/{buyer.name}"
-        assert (await shop.http.put(url, json=body)).status_code == status
+        assert (await shop.http.put(url, json=body, headers=headers)).status_code == status
     shop.processes["account"].signal(signal.SIGCONT)
     assert shop.to_database.cuts == 1
 
@@ -145,6 +148,54 @@ async def test_checkout_stores_exactly_the_paid_orders(shop: Shop) -> None:
     await burst(shop)
     await two_phase_message(shop)
 
+    await shop.check()
+
+
+def set_next_order_id(shop: Shop, order_id: int) -> None:
+    if shop.database_url.startswith("postgres"):
+        shop.sql(f"ALTER SEQUENCE orders_id_seq RESTART {order_id}")
+    else:
+        shop.sql(f"ALTER TABLE orders AUTO_INCREMENT = {order_id}")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("keeps_id", [True, False])
+async def test_reconcile_saves_a_lost_order_again(shop: Shop, keeps_id: bool) -> None:
+    async def replay(*options: str) -> cli.Result:
+        action = ("--participant", "order", "--action", "order.save")
+        return await shop.cli("reconcile", "--apply", *action, "--reason", "restore", *options)
+
+    buyer = shop.buyer()
+    shop.sql("CREATE TABLE lost_cart AS SELECT * FROM cart_lines")
+    # A rolled-back insert leaves such a gap in the ids.
+    set_next_order_id(shop, 100)
+    assert await shop.buy(buyer) == (200, 100)
+    await shop.check()
+    # The backup is older than the cart.
+    [(xid,)] = shop.sql("SELECT xid FROM orders WHERE id = 100")
+    shop.sql(f"DELETE FROM trypact_fence WHERE xid = '{xid}' AND branch_id = 'save'")
+    shop.sql("DELETE FROM order_lines WHERE order_id = 100")
+    shop.sql("DELETE FROM orders WHERE id = 100")
+    shop.sql(f"INSERT INTO coupons VALUES ('{buyer.name}')")
+    set_next_order_id(shop, 2)
+
+    refused = await replay()
+    assert refused.code != 0
+    assert "cart_changed" in refused.out + refused.err
+
+    shop.sql(f"INSERT INTO cart_lines SELECT * FROM lost_cart WHERE buyer = '{buyer.name}'")
+    assert (await replay()).code != 0
+    await until(lambda: "the first run returned 100" in shop.processes["order"].output)
+
+    if keeps_id:
+        set_next_order_id(shop, 100)
+        assert (await replay()).code == 0
+    else:
+        assert (await replay("--ignore-result", "order.save")).code == 0
+    [(order_id,)] = shop.sql(f"SELECT id FROM orders WHERE xid = '{xid}'")
+    assert (order_id == 100) is keeps_id
+    assert await shop.buy(buyer) == (200, 100)
+    buyer.responses.clear()
     await shop.check()
 
 

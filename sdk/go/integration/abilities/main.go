@@ -17,6 +17,7 @@ import (
 	"regexp"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -71,7 +72,7 @@ func work(tx *sql.Tx, call trypact.Call[order]) (any, error) {
 		return nil, trypact.Refuse("DECLINED")
 	case "raise":
 		return nil, errors.New("a private text")
-	case "misuse":
+	case "misuse", "crash":
 		//lint:ignore SA1000 The library must panic.
 		regexp.MustCompile("(a private text")
 	case "later":
@@ -86,6 +87,28 @@ func work(tx *sql.Tx, call trypact.Call[order]) (any, error) {
 		return trypact.Expiring{Result: result, At: time.Now().Add(time.Second)}, nil
 	}
 	return result, err
+}
+
+var runsByXid sync.Map
+
+func save(_ context.Context, tx *sql.Tx, call trypact.Call[*order]) (any, error) {
+	defer func() { call.Payload.Cents++ }()
+	runs, _ := runsByXid.LoadOrStore(call.Xid, new(atomic.Int32))
+	run := int(runs.(*atomic.Int32).Add(1))
+	return work(tx, trypact.Call[order]{Key: call.Key, Attempt: run, Metadata: call.Metadata, Payload: *call.Payload})
+}
+
+func place(_ *sql.Tx, call trypact.Call[any]) (any, error) {
+	o := call.Payload
+	branches := []trypact.Branch{
+		{Action: "library.work", Payload: o, Kind: trypact.KindMessage},
+		{Action: "library.work", Payload: o},
+		{Action: "library.work", Payload: o},
+		{Action: "library.work", Payload: o, ID: "step", Kind: trypact.KindSaga},
+		{Action: "library.save", Payload: o, ID: "order", Pivot: true, After: []string{"work-3", "step"}},
+		{Action: "library.work", Payload: o, ID: "work-3"},
+	}
+	return client.Execute(context.Background(), trypact.Request{Xid: "placed", Name: "order", Branches: branches})
 }
 
 type field[T any] struct {
@@ -264,6 +287,8 @@ func newLibrary(secret string) *trypact.Participant[*sql.Tx] {
 	serve(library, "library.store_result", storeResult)
 	serve(library, "library.read", read)
 	serve(library, "library.initiate", initiate)
+	serve(library, "library.place", place)
+	trypact.LocalPivot(library, "library.save", save)
 	verbs := []string{"work", "hurried", "locking"}
 	if os.Args[2] == "2" {
 		serve(library, "library.added", withFee)
@@ -316,6 +341,7 @@ func serveBank(secret string) {
 	}
 	bank := must(trypact.NewParticipantOf(&databases, database, secret))
 	serve(bank, "bank.debit", work)
+	trypact.LocalPivot(bank, "bank.save", save)
 	http.Handle("/trypact", bank)
 	http.HandleFunc("/add", func(w http.ResponseWriter, r *http.Request) {
 		transactions := trypact.SQLTransactions(open(r.FormValue("url"), 2), dialect)

@@ -18,6 +18,11 @@ Each service has the same handlers for all kinds of these actions:
 * `library.initiate` runs `python.echo` and `library.read` with the library's client, as the
   transactions `one-shot` and `interactive`. Python does not have it.
 * `bank.debit` inserts into `effects` of the database that the metadata `tenant` names.
+* `library.save` and `bank.save` are the local pivots of a library, like `work` and `debit`. In the
+  first, `times` counts the handler's runs, each run changes its payload, and `then` can be crash:
+  a panic, an `Error` in Java, or `throw undefined`.
+* `library.place` runs the transaction `placed`, whose pivot has the library's short form. Several
+  branches have the same verb and no id, and a later branch has the id that one of them would get.
 * With the variable PROVIDER_URL, a library also has the actions of ../test_provider.py.
 
 The pools of the libraries have four connections, and two for each tenant. These routes answer a GET
@@ -78,7 +83,7 @@ class Participants:
     """The processes of one column of the table, which `stack` ends, and their databases."""
 
     def __init__(self, column: str, kind: str, server: Any, folder: Path, stack: ExitStack) -> None:
-        self.column, self._kind, self._server = column, kind, server
+        self.column, self.kind, self._server = column, kind, server
         self.folder = folder
         self.url = self.create_database(*_TABLES)
         if kind == "postgres":
@@ -90,6 +95,7 @@ class Participants:
         self._ports = [free_port() for _ in range(4)]
         actions = [f"{verb}:tcc,saga,message,notice" for verb in _VERBS]
         actions += [f"store_{type_}:tcc" for type_ in TYPES]
+        actions += ["save:saga", "place:message"]
         settings = _SETTINGS.format(url=f"http://127.0.0.1:{self._ports[0]}", actions=actions)
         (config := folder / "trypact.toml").write_text("" if column == GRPC else settings)
         http = free_address()
@@ -128,7 +134,8 @@ class Participants:
         if not self.tenants and self.column != GRPC:
             (secret := self.folder / "secret").write_text(SECRET)
             options = ("--url", f"{self.service.url}/trypact", "--secret-file", str(secret))
-            await self.cli("participant", "add", "bank", "--action", "debit:tcc", *options)
+            actions = ("--action", "debit:tcc", "--action", "save:saga")
+            await self.cli("participant", "add", "bank", *actions, *options)
         for name in set(names) - set(self.tenants):
             self.tenants[name] = self.create_database()
             self.control("add", name=name, url=self.tenants[name])
@@ -160,7 +167,7 @@ class Participants:
         return sorted((f"{operation} {cents}" for _, operation, _, cents in rows), reverse=True)
 
     def _start(self, release: int) -> Service:
-        command = command_of(self.column, self._kind, self.url, self.fronts, self._ports[1:])
+        command = command_of(self.column, self.kind, self.url, self.fronts, self._ports[1:])
         return Service([*command, str(release)], self.url, port=self._ports[0])
 
 

@@ -31,6 +31,8 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.transport import fence_wire
 
+from tests.sdk.languages.abilities import local_pivots
+from tests.sdk.languages.abilities.local_pivots import FAILED, GIVEN_UP, SAVED, Pivot
 from tests.sdk.languages.abilities.participants import GRPC, HTTP, Participants, new_xid
 from tests.sdk.languages.abilities.table import read_table
 from tests.sdk.languages.values import cases_for_handlers, check_values
@@ -46,6 +48,7 @@ from tests.support.language_services import (
 from tests.support.repository import ROOT
 from tests.support.routines import skip_body
 from tests.support.servers.process import free_port
+from tests.support.servers.proxy import Cut
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.shares_processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
@@ -804,3 +807,125 @@ async def test_reconcile_repeats_only_the_lost_calls(
         answer = action.send("try", xid, work(on="try", then="refuse"), replay={"repeatable": True})
         assert answer["refused"] == "DECLINED"
         assert not library.query(f"SELECT 1 FROM trypact_fence WHERE xid = '{xid}'")
+
+
+# ---------------------------------------------------------------- local pivots
+
+
+@ability("local pivots")
+async def test_local_pivot_is_refused_before_its_handler_when_its_branch_is_no_pivot(
+    library: Participants, client: trypact.Client
+) -> None:
+    with pytest.raises(trypact.TransactionFailed, match="NOT_A_PIVOT"):
+        await run(client, saga("library.save", work(then="refuse")))
+
+
+@ability("local pivots", on_mysql=True)
+async def test_local_pivot_gives_up_in_its_fifth_call(library: Participants) -> None:
+    async def outcomes(failure: dict[str, str]) -> list[local_pivots.Outcome]:
+        # The handler would succeed in the last call, so its refusal must be the stored one.
+        pivot = Pivot(library, times=1 + 5, **failure)
+        _, effects = await pivot.call(4)
+        assert not effects
+        return [await pivot.call(5), await pivot.call(6)]
+
+    failures = [{"then": "raise"}, {"then": "crash"}, {"then": "false"}, {"sql": "SELECT typo"}]
+    if library.kind == "postgres":
+        failures.append({"sql": local_pivots.REJECTED_COMMIT})
+
+    assert await Pivot(library, then="raise").call(4) == FAILED
+    assert await asyncio.gather(*map(outcomes, failures)) == [[GIVEN_UP] * 2] * len(failures)
+
+
+@ability("local pivots", on_mysql=True)
+@pytest.mark.soak
+async def test_local_pivot_gives_up_when_its_handler_is_slow(library: Participants) -> None:
+    sleep = "SELECT pg_sleep(0.6)" if library.kind == "postgres" else "DO SLEEP(0.6)"
+    pivot = Pivot(library, sql=sleep, then="raise", times=2)
+
+    assert await pivot.call(4, timeout_ms=1000) == FAILED
+    assert await pivot.call(5, timeout_ms=1000) == GIVEN_UP
+
+
+@ability("local pivots", on_mysql=True)
+async def test_local_pivot_succeeds_with_a_fresh_payload_after_four_failures(
+    library: Participants,
+) -> None:
+    assert await Pivot(library, then="raise", times=4).call(50) == SAVED
+
+
+@ability("local pivots", on_mysql=True)
+async def test_local_pivot_never_gives_up_after_a_transient_failure(library: Participants) -> None:
+    assert await Pivot(library, then="later").call(50) == ("retry", [])
+    for sql in local_pivots.transient_failures(library.kind):
+        answer, effects = await Pivot(library, sql=sql).call(50)
+        assert answer in ("retry", "participant_error", "database_unavailable"), sql
+        assert not effects
+
+
+@ability("local pivots", on_mysql=True)
+@pytest.mark.soak
+async def test_local_pivot_succeeds_when_its_last_run_loses_a_reply(library: Participants) -> None:
+    is_pgx = (library.column, library.kind) == ("Go", "postgres")
+    async with local_pivots.proxied_instance(library) as (route, proxy):
+        assert await Pivot(library, route).call(1) == SAVED
+        for proxy.marker in (b"commit" if is_pgx else b"COMMIT", b"SELECT 'lost'"):
+            pivot = Pivot(library, route, sql="SELECT 'lost'")
+            proxy.earlier_marker = b"SELECT 'lost'"
+            proxy.next_cut = Cut.REPLY
+            # With this timeout, the first failure of the handler would be its last.
+            answer, _ = await pivot.call(5, timeout_ms=1)
+            assert answer in ("participant_error", "database_unavailable"), proxy.marker
+            assert proxy.next_cut is Cut.NOTHING
+            proxy.close_connections()
+            assert await pivot.retry() == SAVED
+
+
+@ability("local pivots")
+async def test_local_pivot_never_gives_up_in_a_replay(library: Participants) -> None:
+    pivot = Pivot(library, then="raise", times=1)
+
+    assert await pivot.call(50, replay={}) == FAILED
+    assert await pivot.call(51, replay={}) == SAVED
+
+
+@ability("local pivots")
+async def test_local_pivot_refuses_an_oversized_result(library: Participants) -> None:
+    metadata = {"note": "x" * RESULT_BYTES_MAX}
+    pivot = Pivot(library)
+
+    assert await pivot.call(1, metadata=metadata, replay={}) == FAILED
+    reason, _ = await pivot.call(1, metadata=metadata)
+    assert "result" in reason.lower()
+    assert await pivot.call(2) == (reason, [])
+
+
+@ability("local pivots")
+@pytest.mark.soak
+async def test_local_pivot_commits_or_gives_up_in_the_database_of_its_tenant(
+    library: Participants, client: trypact.Client
+) -> None:
+    async def save(tenant: str) -> str:
+        pivot = saga("bank.save", {"cents": 13}, pivot=True)
+        return await run(client, pivot, metadata={"tenant": tenant}, xid=f"save-{tenant}")
+
+    await library.add_tenants("a", "b")
+    library.query("ALTER TABLE effects ADD CHECK (cents <> 13)", "b")
+
+    assert effects_by_tenant(library, await save("a")) == {"a": ["try 13"]}
+    for tenant, reason in ("b", "GIVEN_UP"), ("unknown", "UNKNOWN_DATABASE"):
+        with pytest.raises(trypact.TransactionFailed, match=reason):
+            await save(tenant)
+    refusal = "SELECT 1 FROM trypact_fence WHERE xid = 'save-b'"
+    assert [name for name in "ab" if library.query(refusal, name)] == ["b"]
+
+
+@ability("local pivots")
+async def test_short_pivot_runs_after_the_earlier_steps_and_those_that_it_names(
+    library: Participants, client: trypact.Client
+) -> None:
+    await run(client, message("library.place", work()))
+
+    # The coordinator rejects a pivot unless it is ordered with all tcc and saga branches.
+    effects = library.effects(await closed(client, "placed"))
+    assert effects == ["try 5"] * 5 + ["deliver 5"] + ["confirm 5"] * 3

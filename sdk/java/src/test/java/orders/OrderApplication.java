@@ -71,7 +71,9 @@ public class OrderApplication {
   @ConditionalOnExpression("'${stock:}'.isEmpty()")
   ParticipantConfigurer stock(@Value("${name}") String name, JdbcTemplate sql) {
     return participant ->
-        participant.tcc(name + ".hold", Line.class, Call::ok, call -> ship(sql, call), Call::ok);
+        participant
+            .tcc(name + ".hold", Line.class, Call::ok, call -> ship(sql, call), Call::ok)
+            .localPivot(name + ".save", Line.class, call -> ship(sql, call));
   }
 
   private static Call.Accepted ship(JdbcTemplate sql, Call<Line> call) {
@@ -124,6 +126,8 @@ public class OrderApplication {
           client.transaction("order", xid).timeout(Duration.ofMinutes(5))) {
         switch (step) {
           case "execute" -> with(holder, () -> transaction.execute(hold(xid)));
+          case "pivot" ->
+              with(holder, () -> transaction.execute(Branch.pivot(name + ".save", new Line(xid))));
           case "message" -> with(holder, () -> transaction.execute(mail()));
           case "commit" -> {
             transaction.add(hold(xid));

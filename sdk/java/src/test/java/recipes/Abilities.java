@@ -23,6 +23,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.UUID;
+import java.util.concurrent.ConcurrentHashMap;
 import trypact.Branch;
 import trypact.Call;
 import trypact.Client;
@@ -106,14 +107,15 @@ public final class Abilities {
 
   public record Booking(BigDecimal amount, long id, String text) {}
 
+  private static final Map<String, Integer> RUNS_BY_XID = new ConcurrentHashMap<>();
   private static Client client;
 
-  private static Call.Accepted work(Call<Order> call) throws Exception {
+  private static Call.Accepted work(Call<Order> call, int attempt) throws Exception {
     Order order = call.payload();
     write(call, order.cents);
     var context = Arrays.asList(call.metadata().get("note"), call.traceParent());
     var done = call.result(Map.of("cents", order.cents, "context", context));
-    if (call.operation() != Operation.of(order.on) || order.times < call.attempt()) {
+    if (call.operation() != Operation.of(order.on) || order.times < attempt) {
       return done;
     }
     if (!order.sql.isEmpty()) {
@@ -125,6 +127,7 @@ public final class Abilities {
       case "refuse" -> throw new Refusal("DECLINED");
       case "raise" -> throw new ArithmeticException("a private text");
       case "misuse" -> Integer.parseInt("a private text");
+      case "crash" -> throw new StackOverflowError("a private text");
       case "later" -> throw new RetryLater(Duration.ofSeconds(1));
       case "sleep" -> Thread.sleep(600);
       case "false" -> call.result(false);
@@ -133,6 +136,28 @@ public final class Abilities {
       default -> {}
     }
     return done;
+  }
+
+  private static Call.Accepted save(Call<Order> call) throws Exception {
+    try {
+      return work(call, RUNS_BY_XID.merge(call.xid(), 1, Integer::sum));
+    } finally {
+      call.payload().cents++;
+    }
+  }
+
+  private static Call.Accepted place(Call<Order> call) {
+    Order order = call.payload();
+    client
+        .transaction("order", "placed")
+        .execute(
+            Branch.message("library.work", order),
+            Branch.tcc("library.work", order),
+            Branch.tcc("library.work", order),
+            Branch.saga("library.work", order).id("step"),
+            Branch.pivot("library.save", order).id("order").after("work-3", "step"),
+            Branch.tcc("library.work", order).id("work-3"));
+    return call.ok();
   }
 
   /** Stores the value of one of the records above, and returns it as the driver reads it. */
@@ -265,6 +290,8 @@ public final class Abilities {
     serve(library, "store_result", ResultField.class, Abilities::storeResult);
     serve(library, "read", String[].class, Abilities::read);
     serve(library, "initiate", Booking.class, Abilities::initiate);
+    serve(library, "place", Order.class, Abilities::place);
+    library.localPivot("library.save", Order.class, Abilities::save);
     var verbs = new ArrayList<>(List.of("work", "hurried", "locking"));
     if (arguments[1].equals("2")) {
       serve(
@@ -277,7 +304,7 @@ public final class Abilities {
     } else {
       verbs.addAll(List.of("added", "renamed", "result"));
     }
-    verbs.forEach(verb -> serve(library, verb, Order.class, Abilities::work));
+    verbs.forEach(verb -> serve(library, verb, Order.class, call -> work(call, call.attempt())));
     if (System.getenv("INSTANCE_URL") != null) {
       library.callTimeout("library.hurried", Duration.ofMillis(300));
       library.subscribe("library.work", "order.paid");

@@ -200,6 +200,7 @@ public final class Tenants extends AbstractRoutingDataSource {
           return call.ok();
         };
     bank.tcc("bank.debit", Debit.class, debit, debit, debit);
+    bank.localPivot("bank.save", Debit.class, debit);
     Shop.mount(server, path, bank);
   }
 

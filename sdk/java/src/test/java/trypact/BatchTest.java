@@ -576,6 +576,15 @@ class BatchTest {
   }
 
   @Test
+  void localPivotRejectsABatchHandler() {
+    var participant = Database.participant(Transactions.jdbc(Database.all().get(0).pool));
+    Handler<Void> batch = Handler.batch(calls -> calls.stream().map(Call::ok).toList());
+
+    assertThrows(
+        IllegalArgumentException.class, () -> participant.localPivot("a.b", Void.class, batch));
+  }
+
+  @Test
   void ownTransactionsSeeOnlyWhatHoldsForAllCalls() throws Exception {
     var own = new OwnTransactions(database.pool);
     var participant = Batch.serve(own, loop(BatchTest::act));

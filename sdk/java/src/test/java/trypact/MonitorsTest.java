@@ -143,6 +143,26 @@ class MonitorsTest {
     }
   }
 
+  @Test
+  void localPivotFailsInAMonitorUnlessItIsReplayed() throws Exception {
+    Database database = Database.all().get(0);
+    var manager = TransactionGuard.of(new DataSourceTransactionManager(database.pool));
+    Seats seats = seats(database, manager);
+    Handler<Void> handler = Database.accepting(call -> new Shop(seats, null, call.xid()).method());
+    var participant =
+        Database.participant(new SpringTransactions(manager, database.pool))
+            .localPivot("a.b", Void.class, handler);
+    String xid = Database.id();
+    String step = new String(Database.body(xid, "saga", "try", "null"), UTF_8);
+    String pivot = step.replaceFirst("\\{", "{\"no_cancel\": true, ");
+    String replay = pivot.replaceFirst("\\{", "{\"replay\": {}, ");
+
+    assertTrue(Database.send(participant, pivot.getBytes(UTF_8)).body().contains("handler_failed"));
+    assertEquals("0 null", database.state(xid));
+    assertEquals(200, Database.send(participant, replay.getBytes(UTF_8)).status());
+    assertTrue(database.state(xid).startsWith("1 "));
+  }
+
   // This method's own monitor stands for one that a server holds during the whole call.
   @ParameterizedTest
   @MethodSource("shapes")

@@ -82,7 +82,7 @@ class OrderApplicationTest {
   @Test
   void firstOrderIsRejectedOnlyIfItWaitsWithAConnectionOfTheParticipant() throws Exception {
     try (var context = start()) {
-      for (String step : List.of("add", "execute", "commit", "call", "joined_add")) {
+      for (String step : List.of("add", "execute", "pivot", "commit", "call", "joined_add")) {
         assertPlaced("nothing", step);
         assertRejected(IN_VIEW, "query", step);
         assertRejected(IN_TRANSACTION, "transaction", step);
