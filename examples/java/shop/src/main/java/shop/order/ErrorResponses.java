@@ -30,6 +30,11 @@ class ErrorResponses {
     };
   }
 
+  @ExceptionHandler(OrderKey.Invalid.class)
+  ResponseEntity<?> rejectKey() {
+    return error(400, "invalid");
+  }
+
   static ResponseEntity<?> error(int status, String reason) {
     return ResponseEntity.status(status).body(Map.of("error", reason));
   }

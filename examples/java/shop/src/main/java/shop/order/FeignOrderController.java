@@ -28,7 +28,7 @@ class FeignOrderController {
 
   @PostMapping("/feign/orders")
   ResponseEntity<?> place(@RequestHeader("Idempotency-Key") String key, @RequestBody Draft draft) {
-    String xid = client.attempt("order-" + draft.buyer() + "-" + key);
+    String xid = client.attempt(OrderKey.of(draft.buyer(), key));
     Transaction transaction = client.transaction("order", xid).requires("account", "storage");
     try {
       return transaction.run(

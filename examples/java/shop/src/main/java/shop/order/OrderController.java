@@ -31,7 +31,7 @@ class OrderController {
     Branch pay = Branch.tcc("account.pay", new Payment(draft.buyer(), draft.total()));
     Branch save = Branch.pivot("order.save", draft);
 
-    String xid = client.attempt("order-" + draft.buyer() + "-" + key);
+    String xid = client.attempt(OrderKey.of(draft.buyer(), key));
     Outcome outcome = client.transaction("order", xid).execute(reserve, pay, save);
     return new Placed(outcome.result("save", Long.class));
   }

@@ -87,6 +87,16 @@ class CheckoutTest {
     assertThat(payments()).containsExactly(1000L);
   }
 
+  @Test
+  void invalidKeyIsRejected() {
+    Draft draft = fillCart(1000, "");
+
+    for (String key : List.of("", "a~2", "a b", "a".repeat(200))) {
+      assertThat(buy(key, draft)).as("key '%s'", key).isEqualTo(new Response(400, 0, "invalid"));
+    }
+    assertThat(payments()).isEmpty();
+  }
+
   record Response(int status, long id, String error) {}
 
   String route() {
