@@ -212,23 +212,27 @@ async def click_until_final(shop: Shop, buyer: Buyer, *keys: str) -> None:
 async def test_checkout_keeps_its_orders_correct_under_kills_and_lost_replies(shop: Shop) -> None:
     victims = ("order", "coordinator", "order", "account", "order", "storage")
     kills = dict(zip(range(100, ORDERS, 150), victims, strict=True))
-    numbers = iter(range(ORDERS))
+    # Created first, because an INSERT that waits for a gap lock would block the proxy's event loop.
+    buyers = enumerate([shop.buyer() for _ in range(ORDERS)])
+    # These buyers never retry, and may lack the money or the coupon.
+    impatient = {
+        number: shop.buyer(cents=5000 if number % 4 else 0, has_coupon=number % 5 > 0)
+        for number in range(0, ORDERS, 3)
+    }
     shop.to_coordinator.marker = b"order.save"
 
     async def place_orders() -> None:
-        for number in numbers:
+        for number, buyer in buyers:
             if number % 20 == 0:
                 lose_next_commit_reply(shop)
                 shop.to_coordinator.next_cut = Cut.REPLY
             if victim := kills.get(number):
                 shop.processes[victim].kill()
                 await shop.start(victim)
-            # A further buyer never retries, and may lack the money or the coupon.
-            if number % 3 == 0:
-                cents = 5000 if number % 4 else 0
-                await shop.buy(shop.buyer(cents=cents, has_coupon=number % 5 > 0))
+            if number in impatient:
+                await shop.buy(impatient[number])
             second_key = "key" if number % 10 else "other-tab"
-            await click_until_final(shop, shop.buyer(), "key", second_key)
+            await click_until_final(shop, buyer, "key", second_key)
 
     async with asyncio.TaskGroup() as tasks:
         for _ in range(2 * POOL_SIZE):
