@@ -6,6 +6,7 @@ import (
 	"errors"
 	"log"
 	"net/http"
+	"strings"
 
 	"trypact.example/trypact"
 )
@@ -55,7 +56,8 @@ func checkout(client *trypact.Client) http.HandlerFunc {
 		key := r.Header.Get("Idempotency-Key")
 		var draft Draft
 		err := json.NewDecoder(http.MaxBytesReader(w, r.Body, bodyBytesMax)).Decode(&draft)
-		if err != nil || key == "" || len(draft.Lines) == 0 {
+		// In an xid, "~" precedes the number of the attempt.
+		if err != nil || key == "" || strings.Contains(key, "~") || len(draft.Lines) == 0 {
 			respond(w, http.StatusBadRequest, map[string]any{"error": "invalid_request"})
 			return
 		}

@@ -32,7 +32,8 @@ function failureOf(error: unknown): [number, string] {
 
 export async function checkout(request: Request, response: Response): Promise<void> {
   const key = request.get("Idempotency-Key");
-  if (!key || !isDraft(request.body)) {
+  // In an xid, "~" precedes the number of the attempt.
+  if (!key || key.includes("~") || !isDraft(request.body)) {
     response.status(400).json({ error: "invalid_request" });
     return;
   }

@@ -100,7 +100,8 @@ async def forged_requests(shop: Shop) -> None:
     buyer = shop.buyer()
     assert await shop.buy(buyer, lines=[LINES[0], LINES[1] | {"cents": 0}]) == (409, "cart_changed")
     assert (await shop.buy(buyer, lines=[]))[0] == 400
-    assert (await shop.buy(buyer, key="k" * 200))[0] == 400
+    for key in "", "k~2", "k" * 200:
+        assert (await shop.buy(buyer, key))[0] == 400
 
 
 async def burst(shop: Shop) -> None:
