@@ -149,7 +149,8 @@ async def _next_xid(client: trypact.Client, key: str, cancelled_xid: str) -> str
     The last transaction of another call comes first, because its refusal is final even while a
     Cancel is stuck. Only a new attempt has to wait for the Cancels.
     """
-    if (last_xid := await client.last_xid(key)) != cancelled_xid:
+    # Any later xid comes from a lookup of this call, so it needs no second one.
+    if cancelled_xid == key and (last_xid := await client.last_xid(key)) != key:
         return last_xid
     attempt = await client.attempt(key)
     # Another call may have started a transaction since the lookup.
