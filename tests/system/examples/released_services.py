@@ -8,6 +8,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from tests.sdk.languages import builds, wallet
+from tests.support.language_services import build_once
 from tests.support.pages import Block, sections
 
 # The guide for Dubbo shows no rows, and no page runs the example in TypeScript.
@@ -77,30 +78,49 @@ class Example:
     databases: tuple[str, ...] = ()
 
     def build(self, tree: Path) -> None:
-        """Compile the projects against the libraries of the working tree."""
+        """Compile the projects against the libraries in the tree's folder `sdk`."""
         for folder in (tree / "examples" / name for name in self.folders):
             if (folder / "pom.xml").exists():
-                _build_java(folder)
+                _build_java(folder, tree / "sdk/java")
             elif (folder / "go.mod").exists():
                 builds.go(folder, "build")
             elif (folder / "package.json").exists():
-                builds.build_typescript()
-                (folder / "node_modules").symlink_to(builds.TS_EXAMPLE / "node_modules")
-                builds.npm(folder, "run", "build")
+                _build_typescript(folder, tree / "sdk/typescript")
             else:
                 shutil.copytree(folder, tree, dirs_exist_ok=True)
 
 
-def _build_java(folder: Path) -> None:
-    wallet.build()
-    version = ElementTree.parse(wallet.LIBRARY / "pom.xml").findtext("{*}version")
-    pom = folder / "pom.xml"
-    # Maven's local repository may still have the jar of the release.
+def _build_typescript(folder: Path, library: Path) -> None:
+    if library.resolve() == builds.TS_LIBRARY:
+        builds.build_typescript()
+    else:
+        (library / "node_modules").symlink_to(builds.TS_LIBRARY / "node_modules")
+        builds.npm(library, "run", "prepare")
+    # The package `trypact` is a relative link, so its copy leads to the library of this tree.
+    shutil.copytree(builds.TS_EXAMPLE / "node_modules", folder / "node_modules", symlinks=True)
+    builds.npm(folder, "run", "build")
+
+
+def _build_java(folder: Path, library: Path) -> None:
+    version = ElementTree.parse(library / "pom.xml").findtext("{*}version", "")
+    if library.resolve() == wallet.LIBRARY:
+        wallet.build()
+    else:
+        # Both libraries may have the same version, and they share Maven's local repository.
+        version += "-released"
+        _set_library_version(library / "pom.xml", version)
+        build_once("released-java", lambda: wallet.maven(library, "install", "-Dmaven.test.skip"))
+        # The guides extract the fence's SQL from the jar of their own tree.
+        wallet.maven(library, "package", "-Dmaven.test.skip")
+    _set_library_version(folder / "pom.xml", version)
+    wallet.maven(folder, "package", "-Dmaven.test.skip")
+
+
+def _set_library_version(pom: Path, version: str) -> None:
     dependency = r"(<artifactId>trypact</artifactId>\s*<version>)[^<]+"
     text, count = re.subn(dependency, rf"\g<1>{version}", pom.read_text())
     assert count == 1, pom
     pom.write_text(text)
-    wallet.maven(folder, "package", "-Dmaven.test.skip")
 
 
 def with_ending(blocks: list[Block], instead_of: str, commands: str, output: str) -> list[Block]:

@@ -3,9 +3,12 @@
 Each example prints the output and the rows that its release has documented. If it has a break in
 `breaks/VERSION.toml`, it must fail as declared there, and print all that after its repair. The
 second run matters most, because a loud break can hide a silent change in the same program.
+
+With the libraries of their own release, the unchanged services must work with today's coordinator.
 """
 
 import re
+import shutil
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -45,10 +48,14 @@ def examples(tree: Path) -> Path:
     return tree / "examples"
 
 
+def marks_of(name: str) -> list[pytest.MarkDecorator]:
+    return [getattr(pytest.mark, marker) for marker in SERVICES[name].markers]
+
+
 def service_cases() -> list[object]:
     """Return a case for each unchanged example, and a second case if it needs a repair."""
     return [
-        pytest.param(name, state, marks=[getattr(pytest.mark, m) for m in SERVICES[name].markers])
+        pytest.param(name, state, marks=marks_of(name))
         for name in SERVICES
         for state in (("unchanged", "repaired") if name in FAILURES else ("unchanged",))
     ]
@@ -127,6 +134,22 @@ def test_released_service_keeps_its_meaning_or_fails_at_once(
     else:
         with pytest.raises(AssertionError, match=re.escape(known.error)):
             example.build(tree)
+
+
+@pytest.mark.soak
+@pytest.mark.curl
+@pytest.mark.processes
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=marks_of(name)) for name in SERVICES if name != "file"]
+)
+def test_service_with_a_released_library_works_with_the_new_coordinator(
+    name: str, release: Path, tree: Path, request: pytest.FixtureRequest
+) -> None:
+    (tree / "sdk").unlink()
+    shutil.copytree(release / "sdk", tree / "sdk")
+
+    check_service(SERVICES[name], SERVICES[name].blocks(tree), tree, request)
 
 
 @pytest.mark.soak
