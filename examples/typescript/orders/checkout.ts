@@ -1,5 +1,5 @@
 import type { Request, Response } from "express";
-import { Client, TrypactError } from "trypact";
+import { Client, RequestRefused, TransactionCancelled } from "trypact";
 import { type Draft, isDraft, total } from "./orders.js";
 
 const client = new Client();
@@ -21,10 +21,14 @@ async function placeOrder(key: string, draft: Draft): Promise<number> {
 
 /** Returns the HTTP status and the reason for an error of `placeOrder`. */
 function failureOf(error: unknown): [number, string] {
-  if (error instanceof TrypactError) {
+  if (error instanceof TransactionCancelled) {
+    if (error.code === "BRANCH_REFUSED") return [409, error.reason];
+    console.error(error); // A technical reason is not for the buyer.
+    return [409, "cancelled"];
+  }
+  if (error instanceof RequestRefused) {
     if (error.code === "XID_CONFLICT") return [422, "key_reused"];
     if (error.status === 400) return [400, "invalid_request"];
-    if (error.transaction) return [409, error.transaction.reason]; // cancelled
   }
   console.error(error);
   return [503, "retry"]; // The order may be placed.
@@ -32,8 +36,7 @@ function failureOf(error: unknown): [number, string] {
 
 export async function checkout(request: Request, response: Response): Promise<void> {
   const key = request.get("Idempotency-Key");
-  // In an xid, "~" precedes the number of the attempt.
-  if (!key || key.includes("~") || !isDraft(request.body)) {
+  if (!key || !isDraft(request.body)) {
     response.status(400).json({ error: "invalid_request" });
     return;
   }

@@ -16,7 +16,7 @@ import { drizzle as onMySql } from "drizzle-orm/mysql2";
 import { drizzle as onPostgres } from "drizzle-orm/node-postgres";
 import { Kysely, MysqlDialect, PostgresDialect, sql as kyselySql } from "kysely";
 import { createPool } from "mysql2";
-import { type Branch, Client, type Database, Participant, type Transactions } from "trypact";
+import { type Branch, Client, type Database, Participant, type LocalTransactions } from "trypact";
 import { DataSource } from "typeorm";
 
 import { PrismaClient as MySqlClient } from "./generated/mysql/client.js";
@@ -35,7 +35,7 @@ interface Layer {
   write(tx: any, sql: string): PromiseLike<unknown>;
 }
 
-function ormLayer(transactions: Transactions<any>): Layer {
+function ormLayer(transactions: LocalTransactions<any>): Layer {
   return {
     database: transactions,
     hold: (work) => transactions.run(work as never, { operation: "try" }),

@@ -1,4 +1,4 @@
-import { Participant, type Transactions } from "trypact";
+import { Participant, type LocalTransactions } from "trypact";
 import { DataSource, type EntityManager, EntitySchema } from "typeorm";
 
 import { type Change, ignore, isPostgres, serve, update, url } from "./stock.js";
@@ -51,7 +51,7 @@ serve("typeorm_subscriber", shop, {
 });
 
 // Mostly mistakes. Those with `as never` compile only in JavaScript.
-const variants: Record<string, Partial<Transactions<EntityManager>>> = {
+const variants: Record<string, Partial<LocalTransactions<EntityManager>>> = {
   no_transaction: { run: (work) => work(source.manager) },
   through_pool: { query: (_, ...statement) => source.sql(...statement) },
   no_rows: { query: async (tx, ...statement) => void (await tx.sql(...statement)) },

@@ -27,7 +27,7 @@ export type MessageAction<C, P> = Action<C, P, "deliver"> & {
   topics?: readonly string[];
 };
 
-/** The functions for one operation of an action. */
+/** The functions for one operation of an action. @internal */
 export interface Route<C> {
   handle: Handler<C, any>;
   parse?: (payload: any) => unknown;
@@ -35,7 +35,7 @@ export interface Route<C> {
   isLocalPivot?: boolean;
 }
 
-/** An action in the request with which an instance registers. */
+/** An action in the request with which an instance registers. @internal */
 export interface WireAction {
   verb: string;
   kinds: Kind[];
@@ -53,6 +53,7 @@ const OPERATIONS: Record<Kind, Operation[]> = {
 };
 const NAME = /^[a-z][a-z0-9_]*\.[a-z][a-z0-9_]*$/;
 
+/** @internal */
 export class Actions<C> {
   readonly #routes = new Map<string, Route<C>>();
   /** Participant -> verb -> action. */
@@ -129,7 +130,10 @@ export class Actions<C> {
   }
 }
 
-/** Returns the call for the application, with the payload that the action's `parse` returns. */
+/**
+ * Returns the call for the application, with the payload that the action's `parse` returns.
+ * @internal
+ */
 export async function parsed<T extends ArrivedCall>(route: Route<any>, call: T): Promise<T> {
   try {
     const payload = route.parse ? await route.parse(call.payload) : call.payload;

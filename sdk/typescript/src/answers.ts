@@ -32,11 +32,11 @@ export class RetryLater extends Error {
 /** Returned to commit the handler's writes, and leave the operation to `complete`. */
 export const PENDING = Symbol("PENDING");
 
-/** The result of a tcc Try whose reservation expires. The coordinator decides before `at`. */
-export class Expiring {
+/** The result of a tcc Try with a temporary reservation. The coordinator decides before it expires. */
+export class Reserved {
   constructor(
     readonly result: unknown,
-    readonly at: Date,
+    readonly expiresAt: Date,
   ) {}
 }
 
@@ -63,12 +63,12 @@ export class CancelledBeforeCompletion extends NotPending {
   override message = "trypact: the branch was cancelled before its completion";
 }
 
-/** Returns a result without its expiry. */
+/** Returns a result without its expiry. @internal */
 export function valueOf(result: unknown): unknown {
-  return result instanceof Expiring ? result.result : result;
+  return result instanceof Reserved ? result.result : result;
 }
 
-/** Throws if a result reads as a failure, because the operation would count as done. */
+/** Throws if a result reads as a failure, because the operation would count as done. @internal */
 export function rejectFalse(result: unknown, remedy: string): void {
   const value = valueOf(result);
   if (value === false || (value as { ok?: unknown } | null)?.ok === false) {
@@ -76,7 +76,7 @@ export function rejectFalse(result: unknown, remedy: string): void {
   }
 }
 
-/** Throws ResultTooLarge unless the fence can store this JSON. */
+/** Throws ResultTooLarge unless the fence can store this JSON. @internal */
 export function checkResultSize(json: string): void {
   const bytes = Buffer.byteLength(json);
   if (bytes > RESULT_BYTES_MAX) {

@@ -1,7 +1,7 @@
 // A call as its handler sees it, and as the coordinator sends it.
 
 import { parse, stringify } from "./json.js";
-import { withoutWireNames } from "./options.js";
+import { rejectOldNames } from "./options.js";
 import { type Kind, participantOf } from "./transaction.js";
 
 export type Operation = "try" | "confirm" | "cancel" | "deliver";
@@ -56,7 +56,7 @@ export type ArrivedCall<P = unknown> = Omit<Call<P>, "tryResult" | "afterTransac
  * `participant` instead of a branch. Its transaction may write, so it must not be read-only or
  * run on a replica.
  */
-export interface Occasion {
+export interface Envelope {
   operation: Operation | "inspect";
   participant?: string;
   xid?: string;
@@ -66,6 +66,7 @@ export interface Occasion {
   metadata?: Record<string, string>;
 }
 
+/** @internal */
 export type LockWait = "long" | "short";
 
 /** The operations that the routines answer without a handler. */
@@ -96,7 +97,7 @@ interface WireCall extends WireFields {
   payload: unknown;
 }
 
-/** The decoded body of a call, or of a request to the fence. */
+/** The decoded body of a call, or of a request to the fence. @internal */
 export class CallRequest {
   readonly call: ArrivedCall;
   readonly participant: string;
@@ -153,7 +154,7 @@ export class CallRequest {
     return { payload, metadata };
   }
 
-  get occasion(): Occasion {
+  get envelope(): Envelope {
     const { database } = this.call;
     if (!this.isForFence) return forApplication(this.call);
     return { operation: "inspect", participant: this.participant, database };
@@ -176,9 +177,9 @@ export class CallRequest {
   }
 }
 
-/** Returns the copy of a call that the application's code receives. */
+/** Returns the copy of a call that the application's code receives. @internal */
 export function forApplication<T extends ArrivedCall>(call: T): T {
-  return withoutWireNames({ ...call }, { branch_id: "branchId", timeout_ms: "timeoutMs" });
+  return rejectOldNames({ ...call }, { branch_id: "branchId", timeout_ms: "timeoutMs" });
 }
 
 function sharedResult(results: Map<string, string>, branchId: string, ownId: string): unknown {

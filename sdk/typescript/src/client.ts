@@ -1,13 +1,13 @@
 import { randomUUID } from "node:crypto";
 
 import { type ClientOptions, Coordinator, type RequestOptions } from "./coordinator.js";
-import { OutcomeUnknown, TrypactError } from "./errors.js";
-import { type ActiveTransaction, Interactive, JoinedCall, type Send } from "./interactive.js";
+import { OutcomeUnknown, RequestRefused } from "./errors.js";
+import { type ActiveTransaction, JoinedCall, type Send, Transaction } from "./interactive.js";
 import { signalOf } from "./interactive.js";
 import { checkDuration, checkOptions, checkParticipants } from "./options.js";
 import { incomingCallOf, type IncomingRequest } from "./propagation.js";
 import { scope } from "./run.js";
-import { type Branch, decodeTransaction, encodeBranches, type Transaction } from "./transaction.js";
+import { type Branch, decodeOutcome, encodeBranches, type Outcome } from "./transaction.js";
 
 export interface TransactionOptions extends RequestOptions {
   /** The idempotency key; generated if missing. */
@@ -44,7 +44,7 @@ const TRANSACTION_OPTIONS: (keyof TransactionOptions)[] = [
 
 const coordinators = new WeakMap<Client, Coordinator>();
 
-/** Returns the connection of a client, for the requests of a Participant. */
+/** Returns the connection of a client, for the requests of a Participant. @internal */
 export function coordinatorOf(client: Client): Coordinator {
   const coordinator = coordinators.get(client);
   if (!coordinator) throw new TypeError("trypact: the option client is invalid; allowed: a Client");
@@ -53,7 +53,7 @@ export function coordinatorOf(client: Client): Coordinator {
 
 /**
  * Starts transactions. Its methods repeat their request until the outcome is known or their signal
- * aborts. A failed request throws a TrypactError or an OutcomeUnknown.
+ * aborts. A failed request throws TransactionCancelled, RequestRefused or OutcomeUnknown.
  */
 export class Client {
   readonly #coordinator: Coordinator;
@@ -68,13 +68,13 @@ export class Client {
     name: string,
     branches: readonly Branch[],
     options: TransactionOptions = {},
-  ): Promise<Transaction> {
+  ): Promise<Outcome> {
     if (!branches.length) throw new TypeError("trypact: execute needs at least one branch");
     checkOptions("execute", options, TRANSACTION_OPTIONS);
     const { xid, start, signal, traceparent } = startOf(name, options);
     const body = { ...start, branches: encodeBranches(branches) };
     const sending = { signal, traceparent };
-    return decodeTransaction(await this.#coordinator.send("PUT", [xid], body, sending));
+    return decodeOutcome(await this.#coordinator.send("PUT", [xid], body, sending));
   }
 
   /**
@@ -83,19 +83,19 @@ export class Client {
    * the transaction is confirmed. The commit throws PARTICIPANT_MISSING if a required participant
    * has no branch, and CALL_NOT_JOINED if a call has failed or its service has not joined.
    */
-  async run<R>(name: string, options: InteractiveOptions, block: (tx: Interactive) => Promise<R>) {
+  async run<R>(name: string, options: InteractiveOptions, block: (tx: Transaction) => Promise<R>) {
     const transaction = await this.begin(name, options);
     return transaction.run(block, { signal: options.signal });
   }
 
   /** Starts an interactive transaction, which is cancelled unless it is committed in time. */
-  async begin(name: string, options: InteractiveOptions = {}): Promise<Interactive> {
+  async begin(name: string, options: InteractiveOptions = {}): Promise<Transaction> {
     checkOptions("a transaction", options, [...TRANSACTION_OPTIONS, "requires"]);
     const { requires } = options;
     if (requires !== undefined) checkParticipants("requires", requires);
     const { xid, start, signal, traceparent } = startOf(name, options);
     const begun = await this.#coordinator.send("PUT", [xid], start, { signal, traceparent });
-    const transaction = new Interactive(xid, this.#sender(xid), start, begun.secret, traceparent);
+    const transaction = new Transaction(xid, this.#sender(xid), start, begun.secret, traceparent);
     if (requires) transaction.require(...requires);
     return transaction;
   }
@@ -132,9 +132,9 @@ export class Client {
   }
 
   /** Returns the state of a transaction. */
-  async get(xid: string, options: RequestOptions = {}): Promise<Transaction> {
+  async get(xid: string, options: RequestOptions = {}): Promise<Outcome> {
     const signal = signalOf("get", options);
-    return decodeTransaction(await this.#coordinator.send("GET", [xid], undefined, { signal }));
+    return decodeOutcome(await this.#coordinator.send("GET", [xid], undefined, { signal }));
   }
 
   /**
@@ -147,13 +147,8 @@ export class Client {
    */
   async attempt(key: string, options: RequestOptions = {}): Promise<string> {
     checkOptions("attempt", options, ["signal"]);
-    // Such a key would start a second series of attempts, and each series could confirm one.
-    if (/~\d+$/.test(key)) {
-      throw new TypeError(
-        `trypact: ${key} is the xid of an attempt; allowed: a key that does not end in ~NUMBER`,
-      );
-    }
-    let previous: Transaction | undefined;
+    checkKey(key);
+    let previous: Outcome | undefined;
     for (let number = 1; ; number++) {
       const xid = number === 1 ? key : `${key}~${number}`;
       const found = await this.get(xid, options).catch((error) => {
@@ -177,7 +172,7 @@ export class Client {
       const detail =
         `the previous attempt ${xid} is still being cancelled, so no new attempt was started; ` +
         `retry later, or see \`trypact tx explain ${xid}\``;
-      const unavailable = new TrypactError(xid, 503, "PARTICIPANT_UNAVAILABLE", detail);
+      const unavailable = new RequestRefused(xid, 503, "PARTICIPANT_UNAVAILABLE", detail);
       unavailable.cause = error.cause;
       throw unavailable;
     }
@@ -186,6 +181,17 @@ export class Client {
   #sender(xid: string): Send {
     return (method, path, body, options) =>
       this.#coordinator.send(method, [xid, ...path], body, options);
+  }
+}
+
+/** Rejects an invalid idempotency key as the coordinator does, because it is a user's input. */
+function checkKey(key: string): void {
+  const invalid = (detail: string) =>
+    new RequestRefused(key ?? "", 400, "INVALID_ARGUMENT", detail);
+  if (!key) throw invalid("the idempotency key must not be empty");
+  // Such a key would start a second series of attempts, and each series could confirm one.
+  if (/~\d+$/.test(key)) {
+    throw invalid(`${key} is the xid of an attempt; pass a key that does not end in ~NUMBER`);
   }
 }
 

@@ -13,10 +13,10 @@ import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { SecureContextOptions } from "node:tls";
 
-import { OutcomeUnknown, TrypactError } from "./errors.js";
+import { OutcomeUnknown, RequestRefused, TransactionCancelled } from "./errors.js";
 import { parse, stringify } from "./json.js";
 import { checkOptions } from "./options.js";
-import { decodeTransaction, type WireTransaction } from "./transaction.js";
+import { decodeOutcome, type WireOutcome } from "./transaction.js";
 
 // With the revision of the protocol, a coordinator rejects requests that it could misunderstand.
 const REVISION = 1;
@@ -44,6 +44,7 @@ export interface RequestOptions {
   signal?: AbortSignal;
 }
 
+/** @internal */
 export interface SendOptions extends RequestOptions {
   /** A field that the body of a success has; by default "decision". */
   field?: string;
@@ -52,6 +53,7 @@ export interface SendOptions extends RequestOptions {
   until?: "settled";
 }
 
+/** @internal */
 export type Path = [xid: string, ...rest: string[]];
 
 interface Request {
@@ -63,6 +65,7 @@ interface Request {
   body: string | undefined;
 }
 
+/** @internal */
 export interface Response {
   /** 0 without a complete response. */
   status: number;
@@ -73,8 +76,21 @@ export interface Response {
   cause?: unknown;
 }
 
+/** An error response of the coordinator. Its meaning depends on the request's earlier attempts. */
+class Problem extends Error {
+  constructor(
+    readonly status: number,
+    readonly code: string,
+    readonly detail: string,
+  ) {
+    super(`${code}: ${detail}`);
+  }
+}
+
+/** @internal */
 export class TokenUnreadable extends Error {}
 
+/** @internal */
 export class Coordinator {
   readonly url: string;
   readonly #token: string;
@@ -111,7 +127,7 @@ export class Coordinator {
   }
 
   /** Repeats a request about a transaction until its outcome is known, and returns its body. */
-  async send<T = WireTransaction>(
+  async send<T = WireOutcome>(
     method: string,
     path: Path,
     value: unknown,
@@ -148,6 +164,8 @@ export class Coordinator {
 
   async #repeat(xid: string, request: Request, field: string, signal: AbortSignal) {
     const unknown = (cause: unknown) => new OutcomeUnknown(xid, this.url, cause);
+    const refused = ({ status, code, detail }: Problem) =>
+      new RequestRefused(xid, status, code, detail);
     let mayHaveEffect = false;
     let cause: unknown;
     for (let backoffMs = 50; ; backoffMs = Math.min(2 * backoffMs, 2000)) {
@@ -158,17 +176,21 @@ export class Coordinator {
       if (status === 202 && body?.stuck_after_decision) {
         throw unknown("the transaction is decided, but stuck and not settled");
       }
-      const problem = problemOf(xid, response);
-      if (problem?.transaction || (problem && [409, 410, 422].includes(status))) throw problem;
+      const problem = problemOf(response);
+      if (problem && body.transaction) {
+        const outcome = decodeOutcome(body.transaction);
+        throw new TransactionCancelled(outcome, status, problem.code, problem.detail);
+      }
+      if (problem && [409, 410, 422].includes(status)) throw refused(problem);
       if (problem && isRejection(problem)) {
         // A rejection, for example of an expired token, does not undo an earlier attempt.
-        throw mayHaveEffect && request.method !== "GET" ? unknown(problem) : problem;
+        throw mayHaveEffect && request.method !== "GET" ? unknown(problem) : refused(problem);
       }
       mayHaveEffect ||= !problem || status >= 500;
       // An attempt that the deadline has cut short must not hide why the earlier attempts failed.
       cause = problem ?? (signal.aborted ? cause : undefined) ?? response.cause;
       await sleep(response.retryAfterMs + Math.random() * backoffMs, null, { signal }).catch(() => {
-        throw mayHaveEffect ? unknown(cause) : cause;
+        throw problem && !mayHaveEffect ? refused(problem) : unknown(cause);
       });
     }
   }
@@ -204,13 +226,12 @@ async function readResponse(message: http.IncomingMessage): Promise<Response> {
   return { status, type, retryAfterMs, cause };
 }
 
-function problemOf(xid: string, { status, type, body }: Response): TrypactError | undefined {
+function problemOf({ status, type, body }: Response): Problem | undefined {
   if (type !== "application/problem+json" || typeof body?.code !== "string") return undefined;
-  const transaction = body.transaction && decodeTransaction(body.transaction);
-  return new TrypactError(xid, status, body.code, body.detail, body.reason, transaction);
+  return new Problem(status, body.code, body.detail);
 }
 
-function isRejection({ status, code }: TrypactError): boolean {
+function isRejection({ status, code }: Problem): boolean {
   // Waiting for a participant that is down would hold the reservations of other branches.
   return code === "PARTICIPANT_UNAVAILABLE" || (status < 500 && status !== 408 && status !== 429);
 }

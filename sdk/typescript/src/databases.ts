@@ -1,10 +1,8 @@
 // The fence of a participant's single database, or those of its tenants or shards.
 
-import { DatabaseUnavailable, Fence, type Transactions } from "./fence.js";
-import { type MySqlPool, type PostgresPool, transactionsOf } from "./pools.js";
-
-/** A database that has the routines of the fence. */
-export type Database<C> = Transactions<C> | PostgresPool<C> | MySqlPool<C>;
+import { DatabaseUnavailable, Fence } from "./fence.js";
+import type { Database } from "./local-transactions.js";
+import { transactionsOf } from "./pools.js";
 
 const NAME = /^[A-Za-z0-9_.-]{1,64}$/;
 const isName = (name: unknown) => typeof name === "string" && NAME.test(name);

@@ -1,32 +1,66 @@
+// The three ways in which a request fails. None is a subclass of another, so that no `instanceof`
+// can take an unknown outcome for a cancellation.
+
 import { describe } from "./log.js";
-import type { Transaction } from "./transaction.js";
+import { rejectOldNames } from "./options.js";
+import type { Outcome } from "./transaction.js";
 
 /**
- * A final response of the coordinator. Only an error with a `transaction` means that the
- * transaction is cancelled. Any other rejects this request, but not earlier ones with the same xid.
+ * The transaction is cancelled, and its xid stays cancelled. To let the user try again, take a new
+ * xid from {@link Client.attempt}.
  */
-export class TrypactError extends Error {
-  override readonly name = "TrypactError";
+export class TransactionCancelled extends Error {
+  override readonly name = "TransactionCancelled";
+  readonly xid: string;
+  /** With the code BRANCH_REFUSED, the participant's reason. Otherwise a text for your log. */
+  readonly reason: string;
+
+  constructor(
+    /** The state of the transaction and of its branches. */
+    readonly outcome: Outcome,
+    /** The HTTP status of the coordinator's response. */
+    readonly status: number,
+    /**
+     * BRANCH_REFUSED after a business refusal, TRANSACTION_FAILED after a technical failure, and
+     * otherwise TRANSACTION_CANCELLED, for example after a rollback.
+     */
+    readonly code: string,
+    detail: string,
+  ) {
+    super(`${code}: ${detail}`);
+    this.xid = outcome.xid;
+    this.reason = outcome.reason;
+  }
+}
+
+// On the prototype, because some loggers read all own properties of an error.
+rejectOldNames(TransactionCancelled.prototype, {
+  transaction: "`instanceof TransactionCancelled` and the field outcome",
+});
+
+/**
+ * The request was rejected, so it has neither started nor confirmed anything. Keep the xid, because
+ * an earlier request with the same xid may have confirmed the transaction.
+ */
+export class RequestRefused extends Error {
+  override readonly name = "RequestRefused";
 
   constructor(
     readonly xid: string,
-    /** The HTTP status; 0 if the library has rejected the request. */
+    /** The HTTP status, such as 400 for invalid input; 0 if no status applies. */
     readonly status: number,
-    /** Such as BRANCH_REFUSED; `trypact explain CODE` describes it. */
+    /** The error code, such as OVERLOADED, which `trypact explain CODE` describes. */
     readonly code: string,
     detail: string,
-    /** The reason of the refusal. */
-    readonly reason?: string,
-    /** Set if the transaction is cancelled. */
-    readonly transaction?: Transaction,
   ) {
     super(`${code}: ${detail}`);
   }
 }
 
 /**
- * The request may have had its effect, or may still have it. Repeat it with this xid. A transaction
- * that is decided but stuck causes this error without a wait for the deadline.
+ * The request may have taken effect, or may still take effect. Retry it with the same xid, and do
+ * not report a failure. The client also throws this error, without waiting for its signal, when a
+ * transaction is decided but stuck.
  */
 export class OutcomeUnknown extends Error {
   override readonly name = "OutcomeUnknown";
@@ -37,6 +71,6 @@ export class OutcomeUnknown extends Error {
     cause: unknown,
   ) {
     const why = `the coordinator at ${address}: ${describe(cause)}`;
-    super(`the outcome of ${xid} is unknown (${why}); repeat the request with this xid`, { cause });
+    super(`the outcome of ${xid} is unknown (${why}); retry the request with this xid`, { cause });
   }
 }

@@ -2,7 +2,7 @@
 
 import { parsed, type Route } from "./actions.js";
 import { AlreadyCompleted, CancelledBeforeCompletion, CompletionTooEarly } from "./answers.js";
-import { checkResultSize, Expiring, PENDING, Refuse, rejectFalse } from "./answers.js";
+import { checkResultSize, Reserved, PENDING, Refuse, rejectFalse } from "./answers.js";
 import { ResultTooLarge, RetryLater, valueOf } from "./answers.js";
 import type { CallRequest, Key, LockWait } from "./call.js";
 import { Callbacks } from "./callbacks.js";
@@ -59,7 +59,7 @@ export class Execution<C> {
         ? await runOrGiveUp(request.call, this.#run, () => this.#hasRun, this.log)
         : await this.#run();
       if (!this.#hasRun || fence.isPool) return answer;
-      return await fence.checkCommit(request.occasion, this.#enter);
+      return await fence.checkCommit(request.envelope, this.#enter);
     } catch (error) {
       if (error instanceof Refuse) return this.#refuse(error);
       // The fence keeps a refusal, which would block a step after the pivot for good.
@@ -81,7 +81,7 @@ export class Execution<C> {
   #refuse({ reason, failed }: Refuse): Promise<string | null> {
     const routine = failed ? "trypact_fail" : "trypact_refuse";
     const refuse = (session: Session<C>) => session.call(routine, this.#call, reason);
-    return this.fence.transact(this.request.occasion, refuse);
+    return this.fence.transact(this.request.envelope, refuse);
   }
 
   /**
@@ -95,7 +95,7 @@ export class Execution<C> {
       return session.call("trypact_skip", request.forRoutines("long"));
     };
     try {
-      await fence.transact(request.occasion, skip, this.closed);
+      await fence.transact(request.envelope, skip, this.closed);
     } catch (error) {
       throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
     }
@@ -117,7 +117,7 @@ export class Execution<C> {
     // Further runs outlast the call, because a slow handler would otherwise never reach its last run.
     const signal = run.number === 1 ? this.closed : undefined;
     try {
-      return await fence.transact(request.occasion, work, signal).finally(callbacks.run);
+      return await fence.transact(request.envelope, work, signal).finally(callbacks.run);
     } catch (error) {
       if (error instanceof DoubtfulAnswer) return this.#repeat(run, error);
       throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
@@ -175,8 +175,8 @@ export class Execution<C> {
     if (result === PENDING) return session.call("trypact_pending", this.#call);
     const json = await session.storable(stringifyResult(isTry ? valueOf(result) : null));
     checkResultSize(json);
-    if (result instanceof Expiring) {
-      return session.call("trypact_ok_until", this.#call, json, result.at.toISOString());
+    if (result instanceof Reserved) {
+      return session.call("trypact_ok_until", this.#call, json, result.expiresAt.toISOString());
     }
     return json === "null" && this.request.isOrdinary
       ? session.call("trypact_ok_fields", xid, branchId, operation)
@@ -221,5 +221,5 @@ function answerOf(result: unknown): object {
   if (result instanceof Refuse) return { refused: result.reason, failed: result.failed };
   if (result instanceof Error) throw result;
   const ok = valueOf(result) ?? null;
-  return result instanceof Expiring ? { ok, expires_at: result.at.toISOString() } : { ok };
+  return result instanceof Reserved ? { ok, expires_at: result.expiresAt.toISOString() } : { ok };
 }

@@ -1,32 +1,11 @@
 // Calls the routines of the fence in the application's local transactions.
 
-import type { Occasion } from "./call.js";
+import type { Envelope } from "./call.js";
 import { storable, UNICODE_ON_MYSQL, UNICODE_ON_POSTGRESQL, withReason } from "./character-sets.js";
 import { Loan, type OnError } from "./loan.js";
+import type { Done, LocalTransactions, Work } from "./local-transactions.js";
 import { LockWaits } from "./lock-waits.js";
 import { asNewSender, guardRunner, queryRunnerOf } from "./typeorm.js";
-
-/**
- * Opens local transactions in the database that has the fence and the business tables. C is the
- * type of a transaction, which handlers receive; TypeScript infers it from the result of `run`.
- */
-export interface Transactions<C> {
-  /**
-   * Calls `work` once in a new transaction, and returns its result after the commit. Rolls back if
-   * it throws. The signal aborts when the coordinator no longer waits for the answer.
-   */
-  run(work: Work, call: Occasion, signal?: AbortSignal): PromiseLike<Done<C>>;
-  /** Sends a statement, which has the form of a tagged template, and returns the ORM's result. */
-  query(transaction: C, parts: TemplateStringsArray, ...values: string[]): PromiseLike<unknown>;
-}
-
-/** The statements of the fence and of the handler. */
-export type Work = <C>(transaction: C) => Promise<Done<C>>;
-
-/** The result of `work`, which `run` returns after the commit. */
-export interface Done<C> {
-  readonly transaction: C;
-}
 
 /** The database has not responded, or has rejected the commit. */
 export class DatabaseUnavailable extends Error {
@@ -175,13 +154,13 @@ const RESTORE_LOCK_WAIT =
 
 export class Fence<C> {
   readonly lockWaits = new LockWaits();
-  readonly #transactions: Transactions<C>;
+  readonly #transactions: LocalTransactions<C>;
   #isMySql: boolean | undefined;
   #isBeginVerified = false;
 
   /** @param isPool the transactions are known to report a failed commit */
   constructor(
-    transactions: Transactions<C>,
+    transactions: LocalTransactions<C>,
     readonly isPool: boolean,
   ) {
     this.#transactions = transactions;
@@ -192,7 +171,7 @@ export class Fence<C> {
    * not pass through the application's `run`, which could wrap or ignore an error.
    */
   async transact<T>(
-    occasion: Occasion,
+    envelope: Envelope,
     body: (session: Session<C>) => Promise<T>,
     signal?: AbortSignal,
   ): Promise<T> {
@@ -229,7 +208,7 @@ export class Fence<C> {
         signal?.addEventListener("abort", () => {
           if (!hasBegun) reject(signal.reason);
         });
-        const run = () => this.#transactions.run(work as Work, occasion, signal);
+        const run = () => this.#transactions.run(work as Work, envelope, signal);
         Promise.resolve(this.isPool ? run() : asNewSender(run)).then(resolve, reject);
       });
     } catch (error) {
@@ -273,8 +252,8 @@ export class Fence<C> {
    * Repeats a routine in a new transaction, and returns what it finds stored. After a failed
    * statement, PostgreSQL's COMMIT rolls back without an error, and ORMs report a success.
    */
-  checkCommit(occasion: Occasion, routine: (session: Session<C>) => Promise<string | null>) {
-    return this.transact(occasion, async (session) => {
+  checkCommit(envelope: Envelope, routine: (session: Session<C>) => Promise<string | null>) {
+    return this.transact(envelope, async (session) => {
       const stored = await routine(session);
       if (stored !== null && stored !== "completed" && stored !== "cancel_follows") return stored;
       throw new Error(

@@ -27,6 +27,7 @@ export class Instance {
   readonly #stopping = new AbortController();
   readonly #deregistered: Promise<void>;
 
+  /** @internal */
   constructor(
     server: Server,
     registrations: Registration[],
@@ -76,7 +77,7 @@ export class Instance {
   }
 }
 
-/** What the registrations of one process share. */
+/** What the registrations of one process share. @internal */
 export interface RegistrationContext {
   url: string;
   coordinator: Coordinator;
@@ -91,7 +92,7 @@ interface Registered {
   warning: string;
 }
 
-/** The heartbeats for one participant's name. */
+/** The heartbeats for one participant's name. @internal */
 export class Registration {
   hasKey = false;
   readonly #path: string[];
@@ -185,7 +186,10 @@ export class Registration {
   }
 }
 
-/** Throws a TypeError unless these are the arguments of `register`. It quotes no password. */
+/**
+ * Throws a TypeError unless these are the arguments of `register`. It quotes no password.
+ * @internal
+ */
 export function checkInstance(server: Server, url: string): void {
   if (typeof server?.listening !== "boolean") {
     throw new TypeError(

@@ -1,17 +1,17 @@
 import type { RequestOptions, SendOptions } from "./coordinator.js";
-import { OutcomeUnknown, TrypactError } from "./errors.js";
+import { OutcomeUnknown, RequestRefused } from "./errors.js";
 import { parse, stringify } from "./json.js";
 import { checkOptions, checkParticipants } from "./options.js";
 import type { IncomingCall } from "./propagation.js";
 import { DECLARATION_REMEDY, freeId, Run, scope, shorten } from "./run.js";
-import { type Branch, decodeTransaction, encodeBranch, isDelivery, verbOf } from "./transaction.js";
-import type { Transaction, WireBranch, WireTransaction } from "./transaction.js";
+import { type Branch, decodeOutcome, encodeBranch, isDelivery, verbOf } from "./transaction.js";
+import type { Outcome, WireBranch, WireOutcome } from "./transaction.js";
 
 // A rollback only saves time, because the deadline has the same effect.
 const ROLLBACK_TIMEOUT_MS = 5000;
 
-/** Repeats a request about one transaction. */
-export type Send = <T = WireTransaction>(
+/** Repeats a request about one transaction. @internal */
+export type Send = <T = WireOutcome>(
   method: string,
   path: string[],
   body: object,
@@ -21,17 +21,22 @@ export type Send = <T = WireTransaction>(
 /** A transaction to which its initiator, or a service that has joined it, adds branches. */
 export abstract class ActiveTransaction {
   readonly xid: string;
+  /** @internal */
+  protected readonly currentRun: Run;
+  /** @internal */
+  protected readonly request: Send;
+  /** @internal */
   protected readonly branchIds = new Set<string>();
   /** The id of each Try without a result -> the reason. They prevent the commit. */
   readonly #unsettled = new Map<string, string>();
   readonly #failedIds = new Set<string>();
-  /** The incoming call of a joined service. */
+  /** The incoming call of a joined service. @internal */
   protected readonly call: { call_id?: string; secret?: string } = {};
 
-  constructor(
-    protected readonly currentRun: Run,
-    protected readonly request: Send,
-  ) {
+  /** @internal */
+  constructor(currentRun: Run, request: Send) {
+    this.currentRun = currentRun;
+    this.request = request;
     this.xid = currentRun.xid;
   }
 
@@ -78,18 +83,22 @@ export abstract class ActiveTransaction {
     }
   }
 
+  /** @internal */
   protected within<R>(block: (transaction: this) => Promise<R>): Promise<R> {
     const run = this.currentRun;
     return scope.run({ run, traceparent: run.traceparent }, block, this);
   }
 
-  /** Accepts no more branches and calls, and returns the run's work. Throws if it cannot commit. */
+  /**
+   * Accepts no more branches and calls, and returns the run's work. Throws if it cannot commit.
+   * @internal
+   */
   protected end(): object {
     this.currentRun.hasEnded = true;
     const obstacles = [...this.#unsettled.values(), ...this.currentRun.obstacles()];
     if (obstacles.length) {
       const detail = `this run cannot commit: ${obstacles.join("; ")}`;
-      throw new TrypactError(this.xid, 0, "TRY_UNSETTLED", detail);
+      throw new RequestRefused(this.xid, 0, "TRY_UNSETTLED", detail);
     }
     if (!this.currentRun.required && !this.branchIds.size) {
       throw new TypeError(
@@ -99,7 +108,10 @@ export abstract class ActiveTransaction {
     return { branches: [...this.branchIds], ...this.currentRun.toWire() };
   }
 
-  /** Requests a Cancel. An error is only logged, so that it does not hide that of the block. */
+  /**
+   * Requests a Cancel. An error is only logged, so that it does not hide that of the block.
+   * @internal
+   */
   protected async abandon(path: string[], body: object, field?: string): Promise<void> {
     this.currentRun.hasEnded = true;
     const signal = AbortSignal.timeout(ROLLBACK_TIMEOUT_MS);
@@ -108,6 +120,7 @@ export abstract class ActiveTransaction {
     );
   }
 
+  /** @internal */
   protected addId(id: string): void {
     // The coordinator would take an equal branch for a repetition, and run only the first.
     if (this.branchIds.has(id)) {
@@ -118,18 +131,17 @@ export abstract class ActiveTransaction {
 }
 
 /** The transaction of an initiator, whose branches are added one by one. */
-export class Interactive extends ActiveTransaction {
+export class Transaction extends ActiveTransaction {
   readonly #deliveries: WireBranch[] = [];
+  readonly #start: object;
 
-  /** `Client.begin` and `Client.run` create it from the fields with which they have started it. */
-  constructor(
-    xid: string,
-    request: Send,
-    private readonly start: object,
-    secret?: string,
-    traceparent?: string,
-  ) {
+  /**
+   * `Client.begin` and `Client.run` create it from the fields with which they have started it.
+   * @internal
+   */
+  constructor(xid: string, request: Send, start: object, secret?: string, traceparent?: string) {
     super(new Run(xid, undefined, secret, traceparent), request);
+    this.#start = start;
   }
 
   /**
@@ -147,7 +159,7 @@ export class Interactive extends ActiveTransaction {
     this.addId(delivery.id);
     this.#deliveries.push(delivery);
     if ((delivery.on ?? "confirm") === "confirm") return;
-    const body = { ...this.start, deliveries: [delivery] };
+    const body = { ...this.#start, deliveries: [delivery] };
     await this.request("PUT", [], body, { signal }).catch((error) => {
       // A repetition after an error needs the same id, or it is delivered twice.
       this.#deliveries.splice(this.#deliveries.indexOf(delivery), 1);
@@ -157,23 +169,23 @@ export class Interactive extends ActiveTransaction {
   }
 
   /** Decides Confirm with further messages or notices, and returns the confirmed transaction. */
-  async commit(options: RequestOptions & { deliveries?: Branch[] } = {}): Promise<Transaction> {
+  async commit(options: RequestOptions & { deliveries?: Branch[] } = {}): Promise<Outcome> {
     checkOptions("commit", options, ["deliveries", "signal"]);
     const { deliveries = [], signal } = options;
     for (const message of deliveries) await this.send(message, { signal });
     const body = { ...this.end(), deliveries: this.#deliveries };
-    return decodeTransaction(await this.request("POST", ["commit"], body, { signal }));
+    return decodeOutcome(await this.request("POST", ["commit"], body, { signal }));
   }
 
   /** Decides Cancel. Throws if the decision is Confirm. */
-  async rollback(reason = "", options: RequestOptions = {}): Promise<Transaction> {
+  async rollback(reason = "", options: RequestOptions = {}): Promise<Outcome> {
     const signal = signalOf("rollback", options);
     this.currentRun.hasEnded = true;
     const body = { reason: shorten(reason) };
-    return decodeTransaction(await this.request("POST", ["rollback"], body, { signal }));
+    return decodeOutcome(await this.request("POST", ["rollback"], body, { signal }));
   }
 
-  /** Runs the block, and then commits or rolls back, as `Client.run` describes. */
+  /** Runs the block, and then commits or rolls back, as `Client.run` describes. @internal */
   async run<R>(block: (transaction: this) => Promise<R>, options: RequestOptions = {}): Promise<R> {
     let isCommitting = false;
     try {
@@ -191,7 +203,7 @@ export class Interactive extends ActiveTransaction {
   }
 }
 
-/** The transaction of an incoming call, in the service that has joined it. */
+/** The transaction of an incoming call, in the service that has joined it. @internal */
 export class JoinedCall extends ActiveTransaction {
   protected override readonly call: { call_id: string; secret?: string };
   readonly #name: string;
@@ -236,7 +248,7 @@ export class JoinedCall extends ActiveTransaction {
     const run = this.currentRun;
     run.hasEnded = true;
     const isRejected =
-      cause instanceof TrypactError &&
+      cause instanceof RequestRefused &&
       cause.xid === this.xid &&
       ["CALL_NOT_JOINED", "XID_CONFLICT"].includes(cause.code);
     if (
@@ -252,7 +264,7 @@ export class JoinedCall extends ActiveTransaction {
   }
 }
 
-/** Returns the only option of a request. Throws a TypeError for any other. */
+/** Returns the only option of a request. Throws a TypeError for any other. @internal */
 export function signalOf(method: string, options: RequestOptions): AbortSignal | undefined {
   checkOptions(method, options, ["signal"]);
   return options.signal;

@@ -54,6 +54,7 @@ export class ExactDecimal {
 /**
  * Parses JSON. An unsafe integer becomes a bigint, and a longer decimal an ExactDecimal. With
  * `keepsScale`, so does a number such as 19.90, so that `stringify` returns the same text.
+ * @internal
  */
 export function parse(text: string, keepsScale = false): unknown {
   const marked = text.replace(STRING_OR_NUMBER, (token) =>
@@ -74,6 +75,7 @@ export function parse(text: string, keepsScale = false): unknown {
 /**
  * Returns JSON, also for bigint and ExactDecimal. Throws a TypeError for a value that JSON would
  * alter, such as NaN or a Map.
+ * @internal
  */
 export function stringify(root: unknown, allowsDates = true): string {
   const text = JSON.stringify(root ?? null, function (this: any, key, value: unknown) {
@@ -86,6 +88,7 @@ export function stringify(root: unknown, allowsDates = true): string {
 /**
  * Returns the JSON of a result, which must have no Date. Drivers read a day or a local time as a
  * Date in the process's zone, and a Cancel would write its text in UTC, which may be another day.
+ * @internal
  */
 export function stringifyResult(result: unknown): string {
   return stringify(result, false);

@@ -1,5 +1,6 @@
 // Checks the names of options, because JavaScript ignores a misspelt one, such as a timeout.
 
+const OLD_OPTIONS = ["attemptsMax"];
 const printedWarnings = new Set<string>();
 
 /** Throws a TypeError unless `options` is an object that has only allowed fields. */
@@ -7,7 +8,9 @@ export function checkOptions(place: string, options: unknown, allowed: readonly 
   if (typeof options !== "object" || options === null || options instanceof AbortSignal) {
     throw new TypeError(`trypact: ${place} needs an object; allowed: { ${allowed.join(", ")} }`);
   }
-  const unknown = Object.keys(options).find((name) => !allowed.includes(name));
+  // An old option could also be inherited, or be the getter of a class.
+  const names = [...Object.keys(options), ...OLD_OPTIONS.filter((name) => name in options)];
+  const unknown = names.find((name) => !allowed.includes(name));
   if (unknown === undefined) return;
   const similar = similarOption(unknown, allowed);
   const remedy = similar ? `use ${similar}` : `allowed: ${allowed.join(", ")}`;
@@ -40,14 +43,16 @@ export function checkParticipants(place: string, value: unknown): void {
 }
 
 /**
- * Makes a read of a field's wire name throw, and returns the object. JavaScript would read
- * `undefined`, and a handler would store it as NULL.
+ * Makes each read of an old name throw, and returns the object. JavaScript would read `undefined`,
+ * and then take the wrong path or store a NULL.
+ *
+ * @param names maps each old name to its replacement
  */
-export function withoutWireNames<T extends object>(object: T, names: Record<string, string>): T {
-  for (const [wireName, name] of Object.entries(names)) {
-    Object.defineProperty(object, wireName, {
+export function rejectOldNames<T extends object>(object: T, names: Record<string, string>): T {
+  for (const [oldName, replacement] of Object.entries(names)) {
+    Object.defineProperty(object, oldName, {
       get() {
-        throw new TypeError(`trypact: the field ${wireName} does not exist; use ${name}`);
+        throw new TypeError(`trypact: the name "${oldName}" no longer exists; use ${replacement}`);
       },
     });
   }
@@ -58,10 +63,10 @@ function similarOption(name: string, allowed: readonly string[]): string | undef
   return allowed.find((option) => stemOf(option) === stemOf(name));
 }
 
-/** Returns a name without its case, its separators, and a unit or a plural at its end. */
+/** Returns a name without its case, its separators, "max", and a unit or a plural at its end. */
 function stemOf(name: string): string {
   return name
     .toLowerCase()
-    .replace(/[_-]/g, "")
+    .replace(/[_-]|^max|max$/g, "")
     .replace(/(ms|seconds|s)$/, "");
 }

@@ -1,27 +1,13 @@
 // The transactions of a pool of pg or mysql2.
 
-import type { Transactions } from "./fence.js";
 import { ExactDecimal } from "./json.js";
 import { intercept } from "./loan.js";
+import type { Database, LocalTransactions } from "./local-transactions.js";
 
 // On MySQL, a deadlock ends the transaction. Autocommit would then make the handler's next
 // statements permanent without the fence row. Restoring autocommit commits an open transaction.
 export const SUSPEND_AUTOCOMMIT = "SET @trypact_autocommit = @@autocommit, autocommit = 0";
 export const RESTORE_AUTOCOMMIT = "SET autocommit = IF(@trypact_autocommit, 1, 0)";
-
-/** A `Pool` of node-postgres, whose connections have the type C. */
-export interface PostgresPool<C> {
-  readonly totalCount: number;
-  on(event: "error", listener: () => void): unknown;
-  connect(): Promise<C>;
-  // TypeScript infers C only if the overloads correspond to those of the driver.
-  connect(callback: never): void;
-}
-
-/** A pool of `mysql2/promise`, whose connections have the type C. */
-export interface MySqlPool<C> {
-  getConnection(): Promise<C>;
-}
 
 /** A connection of either driver, which is taken from its pool. */
 interface Lease<C> {
@@ -50,9 +36,7 @@ interface MySqlConnection {
 const ENDS_TRANSACTION = new Set<string | symbol>(["beginTransaction", "commit", "rollback"]);
 
 /** Returns the transactions of a pool, or the application's own. */
-export function transactionsOf<C>(
-  source: Transactions<C> | PostgresPool<C> | MySqlPool<C>,
-): Transactions<C> {
+export function transactionsOf<C>(source: Database<C>): LocalTransactions<C> {
   if ("run" in source && "query" in source) return source;
   if ("getConnection" in source && !("promise" in source)) {
     return {
@@ -81,7 +65,7 @@ export function transactionsOf<C>(
 }
 
 /** The signal interrupts only the begin, so that a silently lost connection is replaced. */
-function runner<C>(take: () => Promise<Lease<C>>): Transactions<C>["run"] {
+function runner<C>(take: () => Promise<Lease<C>>): LocalTransactions<C>["run"] {
   return async (work, _, signal) => {
     const lease = await take();
     let isBroken = !signal?.aborted;

@@ -1,4 +1,4 @@
-import { TrypactError } from "./errors.js";
+import { RequestRefused } from "./errors.js";
 import { checkOptions, warnOfSpelling } from "./options.js";
 import { followRedirects } from "./redirects.js";
 import { watchBody } from "./response-body.js";
@@ -163,7 +163,7 @@ export interface IncomingRequest {
   res?: { headersSent: boolean; statusCode?: number };
 }
 
-/** The values in the headers of a propagated call. */
+/** The values in the headers of a propagated call. @internal */
 export interface IncomingCall {
   xid: string;
   id: string;
@@ -174,7 +174,7 @@ export interface IncomingCall {
   traceparent?: string;
 }
 
-/** Returns the call of an incoming request. Throws NO_TRANSACTION or INVALID_ARGUMENT. */
+/** Returns the call of an incoming request. Throws NO_TRANSACTION or INVALID_ARGUMENT. @internal */
 export function incomingCallOf(request: IncomingRequest): IncomingCall {
   const headers = methodsOf(request.headers);
   // Node and `Headers` join repeated headers in the same way, and no valid value has a space.
@@ -183,7 +183,7 @@ export function incomingCallOf(request: IncomingRequest): IncomingCall {
   const id = read("trypact-call");
   if (!xid || !id) {
     const detail = "the request has no transaction; the caller must propagate one";
-    throw new TrypactError(xid ?? "", 0, "NO_TRANSACTION", detail);
+    throw new RequestRefused(xid ?? "", 0, "NO_TRANSACTION", detail);
   }
   for (const name of CALL_HEADERS) {
     const value = read(name);
@@ -191,7 +191,7 @@ export function incomingCallOf(request: IncomingRequest): IncomingCall {
       const detail =
         `the header ${name} is repeated or malformed; allowed: one value of visible ASCII ` +
         'characters, other than "." and ".."';
-      throw new TrypactError("", 0, "INVALID_ARGUMENT", detail);
+      throw new RequestRefused("", 0, "INVALID_ARGUMENT", detail);
     }
   }
   return {

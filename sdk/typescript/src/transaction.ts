@@ -1,11 +1,12 @@
 // Branches and transactions as an initiator sees them, and their forms on the wire.
 
-import { checkDuration, checkOptions, withoutWireNames } from "./options.js";
+import { checkDuration, checkOptions, rejectOldNames } from "./options.js";
 import { freeId } from "./run.js";
 
 export type Kind = "tcc" | "saga" | "message" | "notice";
 export type Decision = "undecided" | "confirm" | "cancel";
-export type TransactionState = "trying" | "confirming" | "cancelling" | "confirmed" | "cancelled";
+export type DeliverOn = "confirm" | "cancel" | "any";
+export type State = "trying" | "confirming" | "cancelling" | "confirmed" | "cancelled";
 export type BranchState =
   | "registered"
   | "trying"
@@ -36,7 +37,7 @@ export interface Branch {
   /** The ids of the branches that this one follows. */
   after?: readonly string[];
   /** The decision after which a message or notice is delivered; by default "confirm". */
-  on?: "confirm" | "cancel" | "any";
+  on?: DeliverOn;
   /** Delays a message or notice after the decision. */
   delayMs?: number;
   /**
@@ -45,7 +46,7 @@ export interface Branch {
    */
   pivot?: boolean;
   /** The number of failed calls after which a Try or a notice is given up. */
-  attemptsMax?: number;
+  attempts?: number;
   /** The time after which a failing Try or notice is given up. */
   retryForMs?: number;
   /** Passes the result of the Try to the branches that name this one in `after`. */
@@ -53,10 +54,10 @@ export interface Branch {
 }
 
 /** The state of a transaction. */
-export interface Transaction {
+export interface Outcome {
   xid: string;
   name: string;
-  state: TransactionState;
+  state: State;
   decision: Decision;
   /** Why the transaction is cancelled; otherwise empty. */
   reason: string;
@@ -90,17 +91,19 @@ const WIRE_NAMES = {
   on: "on",
   delayMs: "delay_ms",
   pivot: "pivot",
-  attemptsMax: "attempts_max",
+  attempts: "attempts_max",
   retryForMs: "retry_for_ms",
   shareResult: "share_result",
 } as const satisfies Record<keyof Branch, string>;
 
+/** @internal */
 export type WireBranch = { [Name in keyof Branch as (typeof WIRE_NAMES)[Name]]: Branch[Name] };
 
-export interface WireTransaction {
+/** @internal */
+export interface WireOutcome {
   xid: string;
   name: string;
-  state: TransactionState;
+  state: State;
   decision: Decision;
   reason: string;
   refused_branch_id: string;
@@ -109,7 +112,10 @@ export interface WireTransaction {
   secret?: string;
 }
 
-/** Returns a branch as the coordinator reads it. Throws a TypeError for an unknown option. */
+/**
+ * Returns a branch as the coordinator reads it. Throws a TypeError for an unknown option.
+ * @internal
+ */
 export function encodeBranch(branch: Branch): WireBranch {
   checkOptions("a branch", branch, Object.keys(WIRE_NAMES));
   checkDuration("delayMs", branch.delayMs);
@@ -118,7 +124,7 @@ export function encodeBranch(branch: Branch): WireBranch {
   return Object.fromEntries(names.map(([name, wireName]) => [wireName, branch[name]]));
 }
 
-/** Returns the branches of a one-shot transaction as the coordinator reads them. */
+/** Returns the branches of a one-shot transaction as the coordinator reads them. @internal */
 export function encodeBranches(branches: readonly Branch[]): WireBranch[] {
   return branches.map((branch, index) => {
     const encoded = encodeBranch(branch);
@@ -138,13 +144,14 @@ function idsOf(branches: readonly Branch[]): string[] {
   });
 }
 
-/** Returns the default id of a branch. */
+/** Returns the default id of a branch. @internal */
 export function verbOf({ action, topic }: Branch): string {
   return (action ?? topic ?? "").split(".").at(-1)!;
 }
 
-export function decodeTransaction(wire: WireTransaction): Transaction {
-  const transaction = {
+/** @internal */
+export function decodeOutcome(wire: WireOutcome): Outcome {
+  const outcome = {
     xid: wire.xid,
     name: wire.name,
     state: wire.state,
@@ -154,24 +161,25 @@ export function decodeTransaction(wire: WireTransaction): Transaction {
     failedBranchId: wire.failed_branch_id,
     branches: wire.branches.map(decodeBranchOutcome),
   };
-  return withoutWireNames(transaction, {
+  return rejectOldNames(outcome, {
     refused_branch_id: "refusedBranchId",
     failed_branch_id: "failedBranchId",
   });
 }
 
+/** @internal */
 export function isDelivery({ topic, kind }: Branch): boolean {
   return Boolean(topic) || kind === "message" || kind === "notice";
 }
 
-/** Returns "seats" for "seats.book". */
+/** Returns "seats" for "seats.book". @internal */
 export function participantOf(action: string): string {
   return action.split(".")[0]!;
 }
 
-function decodeBranchOutcome(wire: WireTransaction["branches"][number]): BranchOutcome {
+function decodeBranchOutcome(wire: WireOutcome["branches"][number]): BranchOutcome {
   const { id, kind, action, state, result, reason } = wire;
   const outcome: BranchOutcome = { id, kind, action, state, result, reason };
   if (wire.result_base64 !== undefined) outcome.resultBase64 = wire.result_base64;
-  return withoutWireNames(outcome, { result_base64: "resultBase64" });
+  return rejectOldNames(outcome, { result_base64: "resultBase64" });
 }

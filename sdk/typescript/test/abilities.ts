@@ -14,7 +14,7 @@ import {
   type Handler,
   type Key,
 } from "../src/index.js";
-import { Expiring, Participant, PENDING, Refuse, RetryLater } from "../src/index.js";
+import { Reserved, Participant, PENDING, Refuse, RetryLater } from "../src/index.js";
 import { stringify } from "../src/json.js";
 import { serveCards } from "./cards.js";
 
@@ -66,7 +66,7 @@ async function work(db: any, call: Call<ReturnType<typeof order>>) {
   if (then === "crash") throw undefined;
   if (then === "later") throw new RetryLater({ delayMs: 1000 });
   if (then === "sleep") await setTimeout(600);
-  if (then === "expire") return new Expiring(result, new Date(Date.now() + 1000));
+  if (then === "expire") return new Reserved(result, new Date(Date.now() + 1000));
   return then === "pend" ? PENDING : then === "false" ? false : result;
 }
 

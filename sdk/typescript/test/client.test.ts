@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFile, execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { constants, mkdtempSync, openSync, closeSync, rmSync, writeFileSync } from "node:fs";
 import { open } from "node:fs/promises";
@@ -9,9 +9,11 @@ import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
 import { text } from "node:stream/consumers";
 import { test, type TestContext } from "node:test";
+import { inspect, promisify } from "node:util";
 
 import { beginCall, Client, type Key, Participant, PENDING, propagating } from "../src/index.js";
-import { Refuse, RetryLater, type TrypactError } from "../src/index.js";
+import { OutcomeUnknown, RequestRefused, TransactionCancelled } from "../src/index.js";
+import { Refuse, RetryLater } from "../src/index.js";
 import { Bank, type Db, openPool, serve, variable } from "./bank.js";
 
 type Fault = (response: ServerResponse) => void;
@@ -82,7 +84,7 @@ test("client reports a rejection as unknown after a lost response", async (t) =>
   const execute = async (...faults: Fault[]) =>
     (await behindProxy(t, ...faults)).execute("pay", [debit], { xid });
   const rejection = problem(401, "UNAUTHENTICATED");
-  await assert.rejects(execute(rejection), { name: "TrypactError", status: 401 });
+  await assert.rejects(execute(rejection), { name: "RequestRefused", status: 401 });
   await assert.rejects(execute(disconnect, rejection), { name: "OutcomeUnknown", xid });
 });
 
@@ -95,6 +97,70 @@ test("client reports an unknown outcome when its signal aborts", async (t) => {
   const executed = client.execute("pay", [debit], { xid, signal: deadline.signal });
   await assert.rejects(executed, { name: "OutcomeUnknown", xid });
   await assert.rejects(executed, /the coordinator at http:..127.0.0.1:\d+: /);
+});
+
+test("each error has exactly one class, and can be logged", async (t) => {
+  const bank = await serveBank(t);
+  bank.finishTry = async () => new Refuse("NO");
+  const execute = async (...faults: Fault[]) =>
+    (await behindProxy(t, ...faults)).execute("pay", [debit]).catch((error) => error);
+  const unavailable = problem(503, "PARTICIPANT_UNAVAILABLE");
+  const errors = [
+    await execute(),
+    await execute(unavailable),
+    await execute(disconnect, unavailable),
+  ];
+  const types = [TransactionCancelled, RequestRefused, OutcomeUnknown];
+  for (const [index, error] of errors.entries()) {
+    const matching = types.filter((type) => error instanceof type || error.cause instanceof type);
+    assert.deepEqual(matching, [types[index]]);
+    const copy: Record<string, unknown> = {};
+    for (const name in error) copy[name] = error[name];
+    const logged = [
+      inspect(error, { showHidden: true, depth: null }),
+      JSON.stringify(error),
+      JSON.stringify(error, Object.getOwnPropertyNames(error)),
+      JSON.stringify(structuredClone(copy)),
+    ];
+    for (const line of logged) assert.ok(line.includes(error.xid), line);
+  }
+});
+
+test("attempt refuses an invalid key as the coordinator does", async () => {
+  for (const key of ["a~2", "", undefined]) {
+    const expected = { name: "RequestRefused", code: "INVALID_ARGUMENT", status: 400 };
+    await assert.rejects(new Client().attempt(key!), expected);
+  }
+});
+
+test("JavaScript for 0.6.0 fails instead of running with another meaning", async (t) => {
+  const bank = await serveBank(t);
+  bank.finishTry = async () => new Refuse("NO");
+  const pay = (options: string) => `
+    const branch = { action: "bank.debit", payload: { cents: 5 }, ${options} };
+    new Client().execute("pay", [branch], { xid: "${bank.xid}" })`;
+  const fails = async (type: string, names: string, code: string, stderr: RegExp) => {
+    // Node 20.19 is the first version that can require an ES module.
+    if (type === "commonjs" && !("require_module" in process.features)) return;
+    const head =
+      type === "module"
+        ? `import { ${names} } from "trypact"`
+        : `const { ${names} } = require("trypact")`;
+    const options = [`--input-type=${type}`, "--eval", `${head}; ${code}`];
+    await assert.rejects(promisify(execFile)(process.execPath, options), { stdout: "", stderr });
+  };
+  await fails("module", "Client, TrypactError", pay(""), /export named 'TrypactError'/);
+  await fails("commonjs", "Client, TrypactError", pay(""), /use TransactionCancelled or Request/);
+  await fails("module", "Client, Expiring", pay(""), /export named 'Expiring'/);
+  await fails("commonjs", "Client, Expiring", pay(""), /use Reserved/);
+  await fails("module", "Client", pay("attemptsMax: 1"), /attemptsMax; use attempts/);
+  await fails("commonjs", "Client", pay("__proto__: { attemptsMax: 1 }"), /use attempts/);
+  await assert.rejects(new Client().get(bank.xid), { code: "UNKNOWN_TRANSACTION" });
+
+  const report = `${pay("")}.catch((error) => console.log(error.transaction ? 409 : 503))`;
+  for (const type of ["module", "commonjs"]) {
+    await fails(type, "Client", report, /use `instanceof TransactionCancelled`/);
+  }
 });
 
 test("interactive transaction rejects a repeated id, and rolls back", async (t) => {
@@ -139,18 +205,18 @@ test("names are converted at the wire, and the application's keys are not", asyn
   const data = { snake_case: "a", camelCase: "b", timeout_ms: "c" };
   bank.finishTry = async (_, { branchId, metadata, payload }) => ({ branchId, metadata, payload });
   const payload = { cents: 5, ...data };
-  const branch = { ...debit, id: "first", payload, attemptsMax: 3, retryForMs: 30_000 };
+  const branch = { ...debit, id: "first", payload, attempts: 3, retryForMs: 30_000 };
   const options = { timeoutMs: 30_000, metadata: data, labels: data };
   const { branches } = await new Client().execute("pay", [branch], options);
   assert.deepEqual(branches[0]?.result, { branchId: "first", metadata: data, payload });
 
   bank.finishTry = async () => new Refuse("NO");
-  const { transaction } = await new Client().execute("pay", [branch]).then(
+  const { outcome } = await new Client().execute("pay", [branch]).then(
     () => assert.fail(),
-    (error: TrypactError) => error,
+    (error: TransactionCancelled) => error,
   );
-  assert.deepEqual([transaction?.refusedBranchId, transaction?.failedBranchId], ["first", ""]);
-  assert.throws(() => (transaction as any).refused_branch_id, /use refusedBranchId/);
+  assert.deepEqual([outcome.refusedBranchId, outcome.failedBranchId], ["first", ""]);
+  assert.throws(() => (outcome as any).refused_branch_id, /use refusedBranchId/);
 });
 
 test("unknown option fails with the name of the right one", async (t) => {

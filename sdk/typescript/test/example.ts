@@ -2,8 +2,9 @@
 
 import pg from "pg";
 
-import type { Interactive, Key } from "../src/index.js";
-import { Client, optional, outside, Participant, propagating, TrypactError } from "../src/index.js";
+import type { Key, Transaction } from "../src/index.js";
+import { Client, optional, outside, Participant, propagating } from "../src/index.js";
+import { OutcomeUnknown, RequestRefused, TransactionCancelled } from "../src/index.js";
 
 const branches = [
   { action: "seats.book", payload: { show: "hamlet", count: 2 } },
@@ -13,8 +14,10 @@ try {
   await new Client().execute("booking", branches, { xid: "booking-17" });
   console.log("confirmed");
 } catch (error) {
-  if (error instanceof TrypactError && error.transaction) console.log("cancelled:", error.reason);
-  else throw error; // rejected, or the outcome is unknown: keep the xid
+  if (error instanceof TransactionCancelled) console.log("cancelled:", error.reason);
+  else if (error instanceof OutcomeUnknown) console.log("retry with the xid", error.xid);
+  else if (error instanceof RequestRefused) console.log("not started:", error.code);
+  else throw error;
 }
 
 const client = new Client();
@@ -31,7 +34,7 @@ export async function book(request: Request): Promise<Response> {
   return Response.json(seats);
 }
 
-export async function addExtras(tx: Interactive, coupon?: string) {
+export async function addExtras(tx: Transaction, coupon?: string) {
   if (coupon) tx.require("coupons");
   await optional(() => send("http://points/bonuses", { method: "POST" })).catch(console.warn);
 }

@@ -6,8 +6,9 @@ import { text } from "node:stream/consumers";
 
 import pg from "pg";
 
-import type { Branch, Interactive } from "../src/index.js";
+import type { Branch, Transaction } from "../src/index.js";
 import { beginCall, Client, optional, outside, Participant } from "../src/index.js";
+import { OutcomeUnknown, RequestRefused, TransactionCancelled } from "../src/index.js";
 import { propagating, Refuse } from "../src/index.js";
 
 interface Step {
@@ -77,7 +78,7 @@ async function call(step: Partial<Step> & { url: string }) {
   return JSON.parse(response.text);
 }
 
-async function order({ basket, steps }: Step, tx: Interactive): Promise<void> {
+async function order({ basket, steps }: Step, tx: Transaction): Promise<void> {
   const local = await pool.connect();
   await local.query("BEGIN");
   await local.query(LOCK_BASKET, [basket]);
@@ -90,14 +91,14 @@ async function order({ basket, steps }: Step, tx: Interactive): Promise<void> {
 }
 
 const actions = {
-  try: (step: Step, tx: Interactive) => tx.try(step.branch),
-  async send({ branch }: Step, tx: Interactive) {
+  try: (step: Step, tx: Transaction) => tx.try(step.branch),
+  async send({ branch }: Step, tx: Transaction) {
     let { payload } = branch;
     await tx.send({ ...branch, payload: { toJSON: () => payload } });
     payload = "changed later";
   },
   call,
-  require: async (step: Step, tx: Interactive) => tx.require(step.participant),
+  require: async (step: Step, tx: Transaction) => tx.require(step.participant),
   nest: (step: Step) => client.execute("inner", [step.branch]),
   order,
   pause: async (step: Step) => void (await fetch(step.url)),
@@ -107,7 +108,7 @@ const actions = {
 async function perform(steps: Step[] = [], tx?: unknown): Promise<unknown[]> {
   const results = [];
   for (const step of steps) {
-    const result = actions[step.do](step, tx as Interactive);
+    const result = actions[step.do](step, tx as Transaction);
     results.push(await (step.ignore ? result.catch(() => null) : result));
   }
   return results;
@@ -118,7 +119,8 @@ function withOptionNames(key: string, value: any): unknown {
   if (key === "branches") return value.map((branch: object) => withOptionNames("branch", branch));
   if (key !== "start" && key !== "branch") return value;
   const camelCase = (name: string) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
-  return Object.fromEntries(Object.entries(value).map(([name, it]) => [camelCase(name), it]));
+  const optionOf = (name: string) => (name === "attempts_max" ? "attempts" : camelCase(name));
+  return Object.fromEntries(Object.entries(value).map(([name, it]) => [optionOf(name), it]));
 }
 
 async function run(request: IncomingMessage): Promise<unknown> {
@@ -132,6 +134,13 @@ async function run(request: IncomingMessage): Promise<unknown> {
   const results = await client.run(name, options, (tx) => perform(steps, tx));
   await perform(after);
   return results;
+}
+
+/** Begins the text of an error with each of the library's classes that it is an instance of. */
+function describe(error: Error): string {
+  const types = [TransactionCancelled, OutcomeUnknown, RequestRefused];
+  const names = types.filter((type) => error instanceof type).map(({ name }) => name);
+  return [...names, error.message].join(": ");
 }
 
 const shop = new Participant<pg.PoolClient>(pool);
@@ -156,6 +165,6 @@ createServer({ keepAliveTimeout: 0 }, (request, response) => {
   if (request.url === "/trypact") return shop.listener(request, response);
   return incomingHeaders.run(request.headers, run, request).then(
     (result) => response.end(JSON.stringify(result)),
-    (error) => response.writeHead(409).end(`${error}`),
+    (error) => response.writeHead(409).end(describe(error)),
   );
 }).listen(port, "127.0.0.1", () => console.log("listening on", port));

@@ -9,7 +9,7 @@ import type mysql from "mysql2/promise";
 import pg from "pg";
 
 import { AlreadyCompleted, CancelledBeforeCompletion, CompletionTooEarly } from "../src/index.js";
-import { ExactDecimal, Expiring, Participant, PENDING } from "../src/index.js";
+import { ExactDecimal, Reserved, Participant, PENDING } from "../src/index.js";
 import { Locked } from "../src/lock-waits.js";
 import { Refuse, ResultTooLarge, RetryLater } from "../src/index.js";
 import { parse, stringify } from "../src/json.js";
@@ -202,7 +202,7 @@ for (const dialect of DIALECTS) {
     const { status, headers } = response;
     assert.deepEqual(await response.json(), { retry: "retry after 1500 ms", after_ms: 1500 });
     assert.deepEqual([status, headers.get("retry-after"), await bank.effects()], [503, "2", []]);
-    bank.finishTry = async () => new Expiring(1, new Date("2100-01-01Z"));
+    bank.finishTry = async () => new Reserved(1, new Date("2100-01-01Z"));
     assert.match(await bank.call("try"), /^200 {"ok":1,"expires_at":"2100-01-01T00:00:00/);
   });
 
@@ -210,7 +210,7 @@ for (const dialect of DIALECTS) {
     const bank = new Bank(t, dialect);
     // With its quotes, this text has 65,536 bytes.
     const largest = "é".repeat(32_767);
-    bank.finishTry = async () => new Expiring(`${largest}x`, new Date("2100-01-01Z"));
+    bank.finishTry = async () => new Reserved(`${largest}x`, new Date("2100-01-01Z"));
     const response = await bank.fetch(signed(bank.body("try")));
     const refused = "RESULT_TOO_LARGE: the result has 65537 bytes; allowed: at most 65536";
     assert.deepEqual(
@@ -289,7 +289,7 @@ for (const dialect of DIALECTS) {
 test("Try whose result is false fails without an effect", async (t) => {
   const bank = new Bank(t);
   const key = { xid: bank.xid, branchId: "b", operation: "try" } as const;
-  for (const result of [false, { ok: false }, new Expiring(false, new Date())]) {
+  for (const result of [false, { ok: false }, new Reserved(false, new Date())]) {
     bank.finishTry = async () => result;
     assert.deepEqual([await bank.call("try"), await bank.effects()], [FAILED, []]);
     assert.match(String(bank.log.pop()), /throw new Refuse/);

@@ -480,6 +480,18 @@ def token_rotation(system: System, service: Initiator) -> None:
     wait_until(lambda: service.run(script(pay())) == [5], period_s=0.2)
 
 
+def check_error_types(service: Initiator) -> None:
+    """The service begins the text of an error with the type by which it has caught the error."""
+    for body, start in (
+        (script(pay(-1)), "TransactionCancelled: BRANCH_REFUSED"),
+        (script(pay(id="stuck")), "OutcomeUnknown: the outcome"),
+        (script(pay(action="wallet.missing")), "RequestRefused: UNKNOWN_ACTION"),
+        (script(pay()) | {"key": "a~2"}, "RequestRefused: INVALID_ARGUMENT"),
+        (script(pay()) | {"key": ""}, "RequestRefused: INVALID_ARGUMENT"),
+    ):
+        assert service.run(body).startswith(start), body
+
+
 def check_stuck_confirm(service: Initiator) -> None:
     block = script(pay(id="stuck"))
     execution = script(branches=[pay(id="stuck", kind="tcc")["branch"]])
@@ -598,6 +610,8 @@ def test_initiator_has_the_abilities_of_its_column(system: System, column: str) 
         check_spring_clients(system, service)
         check_spring_routes_without_work(system, service)
     check_stuck_confirm(service)
+    if column == "TypeScript":
+        check_error_types(service)
 
 
 @pytest.mark.go
