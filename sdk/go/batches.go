@@ -32,7 +32,7 @@ const (
 var (
 	errNotABatch = errors.New("the batch is invalid; allowed: 2 to 32 calls of different branches in at " +
 		"most 256 KiB, with the same action, kind, operation, database, fence_id and timeout_ms")
-	errMixedMetadata = errors.New("the calls differ in their metadata, which Transactions may read")
+	errMixedMetadata = errors.New("the calls differ in their metadata, which LocalTransactions may read")
 	errCaughtError   = errors.New("the handler has refused a call, and one of its statements has failed")
 	errNoneClaimed   = errors.New("no call of the batch needs its handler")
 	errRefusals      = errors.New("the handler has refused a call, so its run is rolled back")
@@ -77,7 +77,7 @@ func (p *Participant[Tx]) offerBatches(header http.Header, call Envelope) {
 	if fence, err := p.fence(call.Database); err == nil && fence.isBuiltIn {
 		header.Set(batchHeader, "any")
 	} else if err == nil {
-		header.Set(batchHeader, "same-metadata") // because Transactions may select a tenant by it
+		header.Set(batchHeader, "same-metadata") // because LocalTransactions may select a tenant by it
 	}
 }
 
@@ -125,7 +125,7 @@ type batch[Tx any] struct {
 	participant *Participant[Tx]
 	fence       *fence[Tx]
 	handler     *batchRoute[Tx]
-	shared      Envelope // for Transactions: only the fields that hold for all calls
+	shared      Envelope // for LocalTransactions: only the fields that hold for all calls
 
 	claimed   []incomingCall
 	refusals  []Answer // of the run that was rolled back
@@ -373,7 +373,7 @@ func (b *batch[Tx]) checkCommit(ctx context.Context) error {
 		for _, call := range b.claimed {
 			stored, err := conn.call(ctx, "trypact_enter", call.argument)
 			if err != nil {
-				return fmt.Errorf("checking that Transactions has committed: %w", err)
+				return fmt.Errorf("checking that LocalTransactions has committed: %w", err)
 			}
 			if stored == "" || statusOf(stored) != http.StatusOK {
 				return errNoCommit

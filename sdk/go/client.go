@@ -31,9 +31,10 @@ const (
 	responseBytesMax = 32 << 20
 )
 
-// Client starts transactions. Its methods repeat their request until the outcome is known or the
-// context ends, for one minute if the context has no deadline. A failed request returns an [Error]
-// or an [UnknownOutcomeError]. A Client is safe for concurrent use.
+// Client starts transactions. Its methods retry their request until the outcome is known or the
+// context ends, for one minute if the context has no deadline. A failed request returns a
+// [TransactionCancelledError], an [OutcomeUnknownError] or a [RequestRefusedError].
+// A Client is safe for concurrent use.
 type Client struct {
 	URL       string // the coordinator's HTTP address
 	Token     string
@@ -110,27 +111,27 @@ type Branch struct {
 	Payload any
 	// ID is unique in the transaction, and by default the verb of the action.
 	ID string
-	// Kind is by default [KindTCC], but [KindMessage] with a Topic and in [Interactive.Send].
+	// Kind is by default [KindTCC], but [KindMessage] with a Topic and in [Transaction.Send].
 	Kind Kind
 	// After has the ids of the branches that must succeed first.
 	After []string
 	// On selects the decisions after which a message or notice is delivered; by default [OnConfirm].
-	On Trigger
+	On DeliverOn
 	// Delay postpones a message or notice after the decision.
 	Delay time.Duration
 	// Pivot marks the saga step that cannot be compensated, so that its answer is the decision.
 	// Without a Kind, it is a saga step that runs after all tcc and saga branches listed before it.
 	Pivot bool
-	// AttemptsMax is the number of failed calls after which a Try or a notice is given up.
-	AttemptsMax int
+	// Attempts is the number of failed calls after which a Try or a notice is given up.
+	Attempts int
 	// RetryFor is the same limit as a time, counted from the first failed call.
 	RetryFor time.Duration
 	// ShareResult passes the result of the Try to the branches that have this one in After.
 	ShareResult bool
 }
 
-// Transaction is the state of a transaction.
-type Transaction struct {
+// Outcome is the state of a transaction and its branches.
+type Outcome struct {
 	Xid             string
 	Name            string
 	State           State
@@ -141,7 +142,7 @@ type Transaction struct {
 	Branches        []BranchOutcome
 }
 
-// BranchOutcome is the state of a branch. [Transaction.Result] decodes its result.
+// BranchOutcome is the state of a branch. [Outcome.Result] decodes its result.
 type BranchOutcome struct {
 	ID     string
 	Kind   Kind
@@ -153,43 +154,17 @@ type BranchOutcome struct {
 }
 
 // Result decodes the result of a branch's Try, and checks its numbers like those of a payload.
-func (t *Transaction) Result(branchID string, into any) error {
-	for _, branch := range t.Branches {
+func (o *Outcome) Result(branchID string, into any) error {
+	for _, branch := range o.Branches {
 		if branch.ID == branchID {
 			return decode(branch.result, into)
 		}
 	}
-	return fmt.Errorf("trypact: %s has no branch %q", t.Xid, branchID)
-}
-
-// Error is a final response of the coordinator. Only an Error with a Transaction means that the
-// transaction is cancelled. Any other rejects this request, but not earlier ones with the same xid.
-type Error struct {
-	Xid         string
-	Status      int
-	Code        string // such as BRANCH_REFUSED; `trypact explain CODE` describes it
-	Detail      string
-	Reason      string       // of the refusal
-	Transaction *Transaction // set if the transaction is cancelled
-}
-
-func (e *Error) Error() string { return "trypact: " + e.Code + ": " + e.Detail }
-
-// UnknownOutcomeError means that a request may have had its effect, or may still have it. Repeat
-// the request with this Xid to get the outcome. A transaction that is decided but stuck causes this
-// error without a wait for the deadline.
-type UnknownOutcomeError struct {
-	Xid   string
-	Cause string // of the last attempt; not an error, so that errors.As cannot find an [Error]
-}
-
-func (e *UnknownOutcomeError) Error() string {
-	return fmt.Sprintf("trypact: the outcome of %s is unknown (%s); "+
-		"repeat the request with this xid", e.Xid, e.Cause)
+	return fmt.Errorf("trypact: %s has no branch %q", o.Xid, branchID)
 }
 
 // Execute runs a one-shot transaction. Without an error, the transaction is confirmed.
-func (c *Client) Execute(ctx context.Context, request Request) (*Transaction, error) {
+func (c *Client) Execute(ctx context.Context, request Request) (*Outcome, error) {
 	if len(request.Branches) == 0 {
 		return nil, errors.New("trypact: Execute needs at least one branch")
 	}
@@ -204,12 +179,12 @@ func (c *Client) Execute(ctx context.Context, request Request) (*Transaction, er
 	if err != nil {
 		return nil, err
 	}
-	return c.transaction(ctx, http.MethodPut, orNewXid(request.Xid), "", body)
+	return c.outcome(ctx, http.MethodPut, orNewXid(request.Xid), "", body)
 }
 
 // Get returns the state of a transaction.
-func (c *Client) Get(ctx context.Context, xid string) (*Transaction, error) {
-	return c.transaction(ctx, http.MethodGet, xid, "", nil)
+func (c *Client) Get(ctx context.Context, xid string) (*Outcome, error) {
+	return c.outcome(ctx, http.MethodGet, xid, "", nil)
 }
 
 // Attempt returns the xid for an operation that may be tried again after a Cancel: the first of key,
@@ -217,18 +192,17 @@ func (c *Client) Get(ctx context.Context, xid string) (*Transaction, error) {
 //
 // Before it returns the xid of a new attempt, it waits for the Cancels of the previous one, which
 // could otherwise undo the new attempt's work. If a Cancel is stuck, or the context ends first, it
-// returns an [Error] with the code PARTICIPANT_UNAVAILABLE and the previous xid. Retry later.
+// returns a [RequestRefusedError] with the code PARTICIPANT_UNAVAILABLE and the previous xid. Retry
+// later. A key that is empty or ends in ~NUMBER is refused with the code INVALID_ARGUMENT.
 func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
-	// Such a key would start a second series of attempts, and each series could confirm one.
-	if start := strings.TrimRight(key, "0123456789"); start != key && strings.HasSuffix(start, "~") {
-		return "", fmt.Errorf(
-			"trypact: %s is the xid of an attempt; allowed: a key that does not end in ~NUMBER", key)
+	if err := checkKey(key); err != nil {
+		return "", err
 	}
 	xid := key
-	var previous *Transaction
+	var previous *Outcome
 	for next := 2; ; next++ {
 		found, err := c.Get(ctx, xid)
-		if problem, _ := err.(*Error); problem != nil && problem.Code == "UNKNOWN_TRANSACTION" {
+		if refusalCode(err) == "UNKNOWN_TRANSACTION" {
 			break
 		}
 		if err != nil || found.Decision != DecisionCancel {
@@ -245,19 +219,30 @@ func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
 	return xid, nil
 }
 
+func checkKey(key string) error {
+	if key == "" {
+		return &RequestRefusedError{Code: "INVALID_ARGUMENT", Detail: "the idempotency key must not be empty"}
+	}
+	// Such a key would start a second series of attempts, and each series could confirm one.
+	if start := strings.TrimRight(key, "0123456789"); start != key && strings.HasSuffix(start, "~") {
+		detail := fmt.Sprintf("the key %q is the xid of an attempt; a key must not end in ~NUMBER", key)
+		return &RequestRefusedError{Xid: key, Code: "INVALID_ARGUMENT", Detail: detail}
+	}
+	return nil
+}
+
 // awaitCancels waits until a cancelled transaction has settled. Its rollback has no other effect.
 func (c *Client) awaitCancels(ctx context.Context, xid string) error {
-	_, err := c.transaction(ctx, http.MethodPost, xid, "/rollback?until=settled", struct{}{})
-	var unknown *UnknownOutcomeError
+	_, err := c.outcome(ctx, http.MethodPost, xid, "/rollback?until=settled", struct{}{})
+	var unknown *OutcomeUnknownError
 	if !errors.As(err, &unknown) {
 		return err
 	}
-	return &Error{
-		Xid:    xid,
-		Status: http.StatusServiceUnavailable,
-		Code:   "PARTICIPANT_UNAVAILABLE",
+	return &RequestRefusedError{
+		Xid:  xid,
+		Code: "PARTICIPANT_UNAVAILABLE",
 		Detail: fmt.Sprintf("the previous attempt %s is still being cancelled, so no new attempt was "+
-			"started; retry later, or see `trypact tx explain %[1]s` (%s)", xid, unknown.Cause),
+			"started; retry later, or see `trypact tx explain %[1]s` (%s)", xid, unknown.Reason),
 	}
 }
 
@@ -278,18 +263,18 @@ func randomHex(byteCount int) string {
 
 func branchPath(id string) string { return "/branches/" + url.PathEscape(id) }
 
-func (c *Client) transaction(
+func (c *Client) outcome(
 	ctx context.Context, method, xid, path string, request any,
-) (*Transaction, error) {
+) (*Outcome, error) {
 	body, err := c.send(ctx, method, xid, path, request, "decision")
 	if err != nil {
 		return nil, err
 	}
-	var transaction wireTransaction
-	if err := json.Unmarshal(body, &transaction); err != nil {
-		return nil, err
+	var state wireState
+	if err := json.Unmarshal(body, &state); err != nil {
+		return nil, &OutcomeUnknownError{Xid: xid, Reason: "the response is malformed: " + err.Error()}
 	}
-	return transaction.toTransaction(), nil
+	return state.toOutcome(), nil
 }
 
 // protocolRevision makes a coordinator reject the requests that it could misunderstand.
@@ -316,28 +301,25 @@ func (c *Client) send(
 	}
 	ctx = scope{}.bind(ctx) // for a propagating HTTP client, this request is no call
 	unknown := func(err error) error {
-		return &UnknownOutcomeError{xid, fmt.Sprintf("the coordinator at %s: %v", request.URL.Host, err)}
+		return &OutcomeUnknownError{xid, fmt.Sprintf("the coordinator at %s: %v", request.URL.Host, err)}
 	}
 	mayHaveEffect := false
 	for backoff := 50 * time.Millisecond; ; backoff = min(2*backoff, 2*time.Second) {
 		body, retryAfter, err := c.attempt(ctx, request, field)
-		problem, _ := err.(*Error)
-		if problem != nil {
-			problem.Xid = xid
-		}
+		problem, _ := err.(*problemResponse)
 		switch {
 		case err == nil:
 			return body, nil
 		case errors.Is(err, errStuck):
 			return nil, unknown(err)
 		// Waiting for a participant that is down would hold the reservations of other branches.
-		case problem == nil, problem.Status >= 500 && problem.Transaction == nil &&
-			problem.Code != "PARTICIPANT_UNAVAILABLE":
+		case problem == nil, problem.status >= 500 && problem.outcome == nil &&
+			problem.code != "PARTICIPANT_UNAVAILABLE":
 			mayHaveEffect = true
-		case problem.Status == 408, problem.Status == 429:
-		case problem.Transaction != nil, problem.Status == 409, problem.Status == 410,
-			problem.Status == 422, !mayHaveEffect, method == http.MethodGet:
-			return nil, problem
+		case problem.status == 408, problem.status == 429:
+		case problem.outcome != nil, problem.status == 409, problem.status == 410,
+			problem.status == 422, !mayHaveEffect, method == http.MethodGet:
+			return nil, problem.asFinal(xid)
 		default:
 			// A rejection, for example of an expired token, does not undo an earlier attempt.
 			return nil, unknown(err)
@@ -348,7 +330,7 @@ func (c *Client) send(
 		if mayHaveEffect {
 			return nil, unknown(err)
 		}
-		return nil, err
+		return nil, problem.asFinal(xid)
 	}
 }
 

@@ -11,18 +11,20 @@ import (
 
 // The errors of [Participant.Complete] for an operation that is not pending. Nothing was written.
 var (
-	// ErrTooEarly means that the handler has not committed yet. Repeat the completion later.
-	ErrTooEarly = errors.New("trypact: the operation is not pending yet")
+	// ErrCompletionTooEarly means that the handler has not committed yet. Repeat the completion later.
+	ErrCompletionTooEarly = errors.New("trypact: the operation is not pending yet")
 	// ErrAlreadyCompleted means that the operation already has its result or its refusal, or that
 	// an operator has skipped it.
 	ErrAlreadyCompleted = errors.New("trypact: the operation is already complete, or an operator has skipped it")
-	// ErrCancelled means that the branch was cancelled, so the result is no longer needed.
-	ErrCancelled = errors.New("trypact: the branch was cancelled before its completion")
+	// ErrCancelledBeforeCompletion means that the branch was cancelled, so the result is no longer needed.
+	ErrCancelledBeforeCompletion = errors.New("trypact: the branch was cancelled before its completion")
 )
 
 // notPending has the errors for the results of trypact_finish that have written nothing.
 var notPending = map[string]error{
-	"too_early": ErrTooEarly, "already_completed": ErrAlreadyCompleted, "cancelled": ErrCancelled,
+	"too_early":         ErrCompletionTooEarly,
+	"already_completed": ErrAlreadyCompleted,
+	"cancelled":         ErrCancelledBeforeCompletion,
 }
 
 var errNotUndone = errors.New("trypact: the Try stays pending, because its refusal would keep " +
@@ -34,8 +36,9 @@ var errNotUndone = errors.New("trypact: the Try stays pending, because its refus
 // with a refusal only if no Cancel follows: for a pivot, and for any operation but Try. The Try of
 // a pivot therefore cannot be refused with a nil effect, and stays pending after that error.
 //
-// It fails with [ErrTooEarly], [ErrAlreadyCompleted] or [ErrCancelled] if the operation is not
-// pending. A failed report is only logged, because the coordinator's next call gets the answer too.
+// It fails with [ErrCompletionTooEarly], [ErrAlreadyCompleted] or [ErrCancelledBeforeCompletion] if
+// the operation is not pending. A failed report is only logged, because the coordinator's next call
+// gets the answer too.
 func (p *Participant[Tx]) Complete(
 	ctx context.Context, key Key, result any, effect func(Tx) error,
 ) error {

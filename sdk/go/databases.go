@@ -18,7 +18,7 @@ type Databases[Tx any] struct {
 }
 
 // Set adds or replaces a database, without connecting to it. It fails if the name is malformed.
-func (d *Databases[Tx]) Set(name string, transactions Transactions[Tx]) error {
+func (d *Databases[Tx]) Set(name string, transactions LocalTransactions[Tx]) error {
 	if !databaseName.MatchString(name) {
 		return fmt.Errorf("trypact: the database name %q does not match %s", name, databaseName)
 	}

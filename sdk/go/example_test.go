@@ -59,21 +59,27 @@ func ExampleClient_Execute() {
 			{Action: "wallet.debit", Payload: payload},
 		},
 	})
-	var final *trypact.Error
+	var cancelled *trypact.TransactionCancelledError
+	var refused *trypact.RequestRefusedError
+	var unknown *trypact.OutcomeUnknownError
 	switch {
 	case err == nil:
 		fmt.Println("confirmed")
-	case errors.As(err, &final) && final.Transaction != nil:
-		fmt.Println("cancelled:", final.Reason)
+	case errors.As(err, &cancelled):
+		fmt.Println("cancelled:", cancelled.Reason)
+	case errors.As(err, &refused):
+		fmt.Println("not started:", refused.Code)
+	case errors.As(err, &unknown):
+		fmt.Println("outcome unknown; retry with the xid", unknown.Xid)
 	default:
-		fmt.Println(err) // rejected, or the outcome is unknown: keep the xid
+		fmt.Println(err) // nothing was sent, for example because the payload cannot be encoded
 	}
 }
 
 func ExampleActiveTransaction_Try() {
 	ctx, client := context.Background(), trypact.NewClient()
 	order := trypact.Request{Xid: "order-16", Name: "order"}
-	_, err := client.Run(ctx, order, func(ctx context.Context, tx *trypact.Interactive) error {
+	_, err := client.Run(ctx, order, func(ctx context.Context, tx *trypact.Transaction) error {
 		var cents int64
 		if err := tx.Try(ctx, trypact.Branch{Action: "stock.hold", Payload: "tea"}, &cents); err != nil {
 			return err
@@ -101,7 +107,7 @@ func ExampleClient_Run() {
 	}
 	services := &http.Client{Transport: transport}
 	order := trypact.Request{Xid: "order-17", Name: "order", Requires: []string{"stock"}}
-	_, err = client.Run(ctx, order, func(ctx context.Context, tx *trypact.Interactive) error {
+	_, err = client.Run(ctx, order, func(ctx context.Context, tx *trypact.Transaction) error {
 		request, _ := http.NewRequestWithContext(ctx, "POST", "http://storage/sales", nil)
 		response, err := services.Do(request)
 		if err != nil {
@@ -133,7 +139,7 @@ var callServices func(ctx context.Context, coupon string) error
 func ExampleActiveTransaction_Require() {
 	ctx, client, coupon := context.Background(), trypact.NewClient(), "WELCOME"
 	order := trypact.Request{Xid: "order-18", Name: "order", Requires: []string{"stock", "wallet"}}
-	_, err := client.Run(ctx, order, func(ctx context.Context, tx *trypact.Interactive) error {
+	_, err := client.Run(ctx, order, func(ctx context.Context, tx *trypact.Transaction) error {
 		if coupon != "" {
 			if err := tx.Require("coupons"); err != nil {
 				return err

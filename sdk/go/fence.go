@@ -17,10 +17,10 @@ var (
 	errDatabase  = errors.New("the database is unavailable")
 	errRoutines  = errors.New("the routines are missing or outdated; see `trypact fence sql`")
 	errProbe     = errors.New("trypact checks that this error is returned")
-	errSwallowed = errors.New("the function Transactions must call work, and return its error after a rollback")
-	errNoCommit  = errors.New("the function Transactions has returned nil without a commit; " +
+	errSwallowed = errors.New("the function LocalTransactions must call work, and return its error after a rollback")
+	errNoCommit  = errors.New("the function LocalTransactions has returned nil without a commit; " +
 		"commit after work, and return the error of the commit")
-	errAutocommit = errors.New("the function Transactions must use a connection with autocommit off, " +
+	errAutocommit = errors.New("the function LocalTransactions must use a connection with autocommit off, " +
 		"or MySQL would commit the statements that follow a deadlock; build it on SQLTransactions, " +
 		"or add autocommit=0 to the DSN of a pool that only the participant uses")
 )
@@ -100,7 +100,7 @@ func (c Conn) checkBegun(ctx context.Context) error {
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("the function Transactions must begin a transaction, "+
+		return fmt.Errorf("the function LocalTransactions must begin a transaction, "+
 			"and pass its method to ConnOf, not the pool's: %w", err)
 	}
 	return nil
@@ -122,7 +122,7 @@ func (c Conn) checkAutocommit(ctx context.Context) error {
 // fence runs the application's transactions in one database, and checks that they keep their
 // contract. All participants of that database share it.
 type fence[Tx any] struct {
-	transactions Transactions[Tx]
+	transactions LocalTransactions[Tx]
 	isBuiltIn    bool        // transactions is known to report a failed commit
 	isVerified   atomic.Bool // a call has passed checkRollback
 	lockWaits    lockWaits
@@ -167,7 +167,7 @@ func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) 
 		return errors.Unwrap(failure)
 	case failure != nil:
 		// Not %w for failure, because a refusal is valid only after its rollback.
-		return fmt.Errorf("%w, or Transactions has replaced the error of work: %w, after: %v",
+		return fmt.Errorf("%w, or LocalTransactions has replaced the error of work: %w, after: %v",
 			errDatabase, err, failure)
 	}
 	return fmt.Errorf("%w, or has rejected the commit: %w", errDatabase, err)
@@ -231,7 +231,7 @@ func (f *fence[Tx]) checkCommit(
 ) (stored string, err error) {
 	err = f.transact(ctx, call, func(_ Tx, conn Conn) (err error) {
 		if stored, err = conn.call(ctx, routine, args...); err != nil {
-			return fmt.Errorf("checking that Transactions has committed: %w", err)
+			return fmt.Errorf("checking that LocalTransactions has committed: %w", err)
 		}
 		if stored == "" || stored == "completed" || stored == "cancel_follows" {
 			return errNoCommit

@@ -110,10 +110,11 @@ func (r RetryLater) Error() string { return "retry after " + time.Duration(r).St
 // ErrPending commits the handler's writes, and leaves the operation to [Participant.Complete].
 var ErrPending = errors.New("the operation is pending")
 
-// Expiring is the result of a tcc Try whose reservation expires. The coordinator decides before At.
-type Expiring struct {
-	Result any
-	At     time.Time
+// Reserved is the result of a tcc Try whose reservation expires. The coordinator decides before
+// ExpiresAt. The Confirm or Cancel may arrive later, so keep the reservation until then.
+type Reserved struct {
+	Result    any
+	ExpiresAt time.Time
 }
 
 // TryOf returns a Try without a result that calls existing business code with the payload.

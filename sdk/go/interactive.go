@@ -44,8 +44,9 @@ func newActiveTransaction(client *Client, xid, traceParent string) ActiveTransac
 	}
 }
 
-// Interactive is the transaction of an initiator, whose branches are added one by one.
-type Interactive struct {
+// Transaction is the interactive transaction that [Client.Run] passes to the initiator's block.
+// Unlike a joined service, the initiator can also send messages and notices.
+type Transaction struct {
 	ActiveTransaction
 	deliveries []wireBranch
 }
@@ -67,9 +68,9 @@ const declarationRemedy = "declare the participants that the block needs, in Req
 // [Request.Requires]. The commit fails with the code PARTICIPANT_MISSING if a required participant
 // has no branch, and with CALL_NOT_JOINED if a call has failed or its service has not joined.
 func (c *Client) Run(
-	ctx context.Context, request Request, block func(context.Context, *Interactive) error,
-) (confirmed *Transaction, err error) {
-	t, err := c.newInteractive(ctx, request)
+	ctx context.Context, request Request, block func(context.Context, *Transaction) error,
+) (confirmed *Outcome, err error) {
+	t, err := c.newTransaction(ctx, request)
 	if err != nil {
 		return nil, err
 	}
@@ -84,26 +85,14 @@ func (c *Client) Run(
 	if err := block(t.bind(ctx), t); err != nil {
 		return nil, err
 	}
-	confirmed, err = t.Commit(ctx)
-	isUnknown = errors.As(err, new(*UnknownOutcomeError))
+	confirmed, err = t.commit(ctx)
+	isUnknown = errors.As(err, new(*OutcomeUnknownError))
 	return confirmed, err
 }
 
-// Begin starts an interactive transaction, which is cancelled unless it is committed in time.
-func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, error) {
-	t, err := c.newInteractive(ctx, request)
-	if err != nil {
-		return nil, err
-	}
-	if err := t.ensureBegun(ctx); err != nil {
-		return nil, err
-	}
-	return t, nil
-}
-
-func (c *Client) newInteractive(ctx context.Context, request Request) (*Interactive, error) {
+func (c *Client) newTransaction(ctx context.Context, request Request) (*Transaction, error) {
 	if len(request.Branches) > 0 {
-		return nil, errors.New("trypact: Run and Begin take no branches; add them with Try")
+		return nil, errors.New("trypact: Run takes no branches; add them with Try")
 	}
 	ctx, err := request.context(ctx)
 	if err != nil {
@@ -113,7 +102,7 @@ func (c *Client) newInteractive(ctx context.Context, request Request) (*Interact
 	if err != nil {
 		return nil, err
 	}
-	t := &Interactive{
+	t := &Transaction{
 		ActiveTransaction: newActiveTransaction(c, orNewXid(request.Xid), scopeOf(ctx).traceParent),
 	}
 	t.opening.request = begin
@@ -195,7 +184,7 @@ func (t *ActiveTransaction) addTry(id string, branch Branch) error {
 // Send adds a message, or a branch of [KindNotice], which is delivered after the decision. If it
 // follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The branches
 // in its After must then exist.
-func (t *Interactive) Send(ctx context.Context, message Branch) error {
+func (t *Transaction) Send(ctx context.Context, message Branch) error {
 	// The payload is encoded here, because the caller may change it before the commit.
 	delivery, err := message.toWire()
 	if err != nil {
@@ -222,13 +211,8 @@ func (t *Interactive) Send(ctx context.Context, message Branch) error {
 	})
 }
 
-// Commit decides Confirm, with further messages or notices. Without an error, it is confirmed.
-func (t *Interactive) Commit(ctx context.Context, messages ...Branch) (*Transaction, error) {
-	for _, message := range messages {
-		if err := t.Send(ctx, message); err != nil {
-			return nil, err
-		}
-	}
+// commit decides Confirm. Without an error, the transaction is confirmed.
+func (t *Transaction) commit(ctx context.Context) (*Outcome, error) {
 	body, err := t.end()
 	if err != nil {
 		return nil, err
@@ -237,18 +221,7 @@ func (t *Interactive) Commit(ctx context.Context, messages ...Branch) (*Transact
 		return nil, err
 	}
 	body.Deliveries = t.deliveries
-	return t.client.transaction(ctx, http.MethodPost, t.Xid, "/commit", body)
-}
-
-// Rollback decides Cancel. It fails if the decision is Confirm.
-func (t *Interactive) Rollback(ctx context.Context, reason string) error {
-	_, _ = t.end()
-	if err := t.ensureBegun(ctx); err != nil {
-		return err
-	}
-	body := map[string]any{"reason": shorten(reason)}
-	_, err := t.client.transaction(ctx, http.MethodPost, t.Xid, "/rollback", body)
-	return err
+	return t.client.outcome(ctx, http.MethodPost, t.Xid, "/commit", body)
 }
 
 // end accepts no more branches and calls. It returns the work of the run for the coordinator to
@@ -295,7 +268,7 @@ func (t *ActiveTransaction) end() (wireEnd, error) {
 
 func (t *ActiveTransaction) unsettledError(subject string, cause error) error {
 	detail := fmt.Sprintf("this run of %s cannot commit because of %s: %v", t.Xid, subject, cause)
-	return &Error{Xid: t.Xid, Code: "TRY_UNSETTLED", Detail: detail}
+	return &RequestRefusedError{Xid: t.Xid, Code: "TRY_UNSETTLED", Detail: detail}
 }
 
 // abandon requests a Cancel. The deadline has the same effect, so an error is only logged.

@@ -55,7 +55,7 @@ func (t *ActiveTransaction) put(ctx context.Context, path string, body any, fiel
 		}
 		t.opening.setBegun(begun.Secret)
 	}
-	if !errors.As(err, new(*UnknownOutcomeError)) {
+	if !errors.As(err, new(*OutcomeUnknownError)) {
 		t.opening.ambiguous.Add(-1)
 	}
 	return response, err

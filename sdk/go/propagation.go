@@ -144,8 +144,8 @@ func (c *Client) Join(
 	body.RunID = t.runID
 	body.CallerRunID = request.Header.Get(runHeader)
 	_, err = c.send(ctx, http.MethodPost, t.Xid, path, body, "ended")
-	problem, _ := err.(*Error)
-	isRejected = problem != nil && (problem.Code == "CALL_NOT_JOINED" || problem.Code == "XID_CONFLICT")
+	code := refusalCode(err)
+	isRejected = code == "CALL_NOT_JOINED" || code == "XID_CONFLICT"
 	return err
 }
 
@@ -161,14 +161,14 @@ func (c *Client) transactionOf(request *http.Request) (*ActiveTransaction, error
 	callID := header.Get(callHeader)
 	if xid == "" || callID == "" {
 		detail := "the request has no transaction; the caller must propagate one"
-		return nil, &Error{Xid: xid, Code: "NO_TRANSACTION", Detail: detail}
+		return nil, &RequestRefusedError{Xid: xid, Code: "NO_TRANSACTION", Detail: detail}
 	}
 	for _, name := range callHeaders {
 		values := header.Values(name)
 		if len(values) > 1 || header.Get(name) != "" && !isID(values[0]) {
 			detail := fmt.Sprintf("the header %s is repeated or malformed; allowed: one value of "+
 				`visible ASCII characters, other than "." and ".."`, name)
-			return nil, &Error{Code: "INVALID_ARGUMENT", Detail: detail}
+			return nil, &RequestRefusedError{Code: "INVALID_ARGUMENT", Detail: detail}
 		}
 	}
 	t := newActiveTransaction(c, xid, header.Get(traceParentHeader))

@@ -23,7 +23,7 @@ const (
 )
 
 // OperationInspect stands for each request that reads or cleans the fence, or skips a branch.
-// It reaches a [Transactions], but no handler. Its transaction may write, so it must not be
+// It reaches a [LocalTransactions], but no handler. Its transaction may write, so it must not be
 // read-only or run on a replica.
 const OperationInspect Operation = "inspect"
 
@@ -37,14 +37,14 @@ const (
 	DecisionCancel    Decision = "cancel"
 )
 
-// Trigger selects the decisions after which a message or a notice is delivered.
-type Trigger string
+// DeliverOn selects the decisions after which a message or a notice is delivered.
+type DeliverOn string
 
-// The triggers.
+// The values of [Branch.On].
 const (
-	OnConfirm Trigger = "confirm"
-	OnCancel  Trigger = "cancel"
-	OnAny     Trigger = "any"
+	OnConfirm DeliverOn = "confirm"
+	OnCancel  DeliverOn = "cancel"
+	OnAny     DeliverOn = "any"
 )
 
 // State is the progress of a transaction.

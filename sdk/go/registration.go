@@ -196,9 +196,9 @@ func (r *registration) renew(ctx context.Context) (time.Duration, error) {
 
 // fail discards the key of a rejected token, and logs a failure unless it repeats the last one.
 func (r *registration) fail(err error) {
-	var problem *Error
+	var problem *problemResponse
 	if errors.As(err, &problem) {
-		switch problem.Status {
+		switch problem.status {
 		case http.StatusUnauthorized, http.StatusForbidden:
 			// A thief of a revoked token may have the key too.
 			r.keys.setCallKey(r.participant, "")

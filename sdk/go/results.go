@@ -61,11 +61,11 @@ func isFalse(result []byte) bool {
 }
 
 func splitExpiry(result any) (any, string) {
-	if pointer, _ := result.(*Expiring); pointer != nil {
+	if pointer, _ := result.(*Reserved); pointer != nil {
 		result = *pointer
 	}
-	if expiring, expires := result.(Expiring); expires {
-		return expiring.Result, expiring.At.UTC().Format("2006-01-02T15:04:05.000000Z")
+	if reserved, expires := result.(Reserved); expires {
+		return reserved.Result, reserved.ExpiresAt.UTC().Format("2006-01-02T15:04:05.000000Z")
 	}
 	return result, ""
 }

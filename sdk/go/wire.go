@@ -74,10 +74,10 @@ type wireBranch struct {
 	ID          string          `json:"id,omitempty"`
 	Kind        Kind            `json:"kind,omitempty"`
 	After       []string        `json:"after,omitempty"`
-	On          Trigger         `json:"on,omitempty"`
+	On          DeliverOn       `json:"on,omitempty"`
 	DelayMs     int64           `json:"delay_ms,omitempty"`
 	Pivot       bool            `json:"pivot,omitempty"`
-	AttemptsMax int             `json:"attempts_max,omitempty"`
+	Attempts    int             `json:"attempts_max,omitempty"`
 	RetryForMs  int64           `json:"retry_for_ms,omitempty"`
 	ShareResult bool            `json:"share_result,omitempty"`
 	// Only in the Try of an initiator, until the transaction has begun.
@@ -96,7 +96,7 @@ func (b Branch) toWire() (branch wireBranch, err error) {
 		After:       b.After,
 		On:          b.On,
 		Pivot:       b.Pivot,
-		AttemptsMax: b.AttemptsMax,
+		Attempts:    b.Attempts,
 		ShareResult: b.ShareResult,
 	}
 	if branch.DelayMs, err = milliseconds("Delay", b.Delay); err != nil {
@@ -136,7 +136,7 @@ type wireEnd struct {
 	CallerRunID string `json:"caller_run_id,omitempty"`
 }
 
-type wireTransaction struct {
+type wireState struct {
 	Xid             string   `json:"xid"`
 	Name            string   `json:"name"`
 	State           State    `json:"state"`
@@ -154,11 +154,11 @@ type wireTransaction struct {
 	} `json:"branches"`
 }
 
-func (w *wireTransaction) toTransaction() *Transaction {
+func (w *wireState) toOutcome() *Outcome {
 	if w == nil {
 		return nil
 	}
-	transaction := &Transaction{
+	outcome := &Outcome{
 		Xid:             w.Xid,
 		Name:            w.Name,
 		State:           w.State,
@@ -168,7 +168,7 @@ func (w *wireTransaction) toTransaction() *Transaction {
 		FailedBranchID:  w.FailedBranchID,
 	}
 	for _, branch := range w.Branches {
-		transaction.Branches = append(transaction.Branches, BranchOutcome{
+		outcome.Branches = append(outcome.Branches, BranchOutcome{
 			ID:     branch.ID,
 			Kind:   branch.Kind,
 			Action: branch.Action,
@@ -177,26 +177,24 @@ func (w *wireTransaction) toTransaction() *Transaction {
 			result: branch.Result,
 		})
 	}
-	return transaction
+	return outcome
 }
 
 // decodeProblem returns the coordinator's error in a body, or nil if the body has none.
-func decodeProblem(status int, body []byte) *Error {
+func decodeProblem(status int, body []byte) *problemResponse {
 	var problem struct {
-		Code        string           `json:"code"`
-		Detail      string           `json:"detail"`
-		Reason      string           `json:"reason"`
-		Transaction *wireTransaction `json:"transaction"`
+		Code    string     `json:"code"`
+		Detail  string     `json:"detail"`
+		Outcome *wireState `json:"transaction"`
 	}
 	if json.Unmarshal(body, &problem) != nil || problem.Code == "" {
 		return nil
 	}
-	return &Error{
-		Status:      status,
-		Code:        problem.Code,
-		Detail:      problem.Detail,
-		Reason:      problem.Reason,
-		Transaction: problem.Transaction.toTransaction(),
+	return &problemResponse{
+		status:  status,
+		code:    problem.Code,
+		detail:  problem.Detail,
+		outcome: problem.Outcome.toOutcome(),
 	}
 }
 

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"log"
 	"net/http"
-	"strings"
 
 	"trypact.example/trypact"
 )
@@ -36,15 +35,21 @@ func placeOrder(ctx context.Context, client *trypact.Client, key string, draft D
 
 // failureOf returns the HTTP status and the reason for an error of placeOrder.
 func failureOf(err error) (int, string) {
-	var final *trypact.Error
-	if errors.As(err, &final) {
-		switch {
-		case final.Code == "XID_CONFLICT":
+	var cancelled *trypact.TransactionCancelledError
+	if errors.As(err, &cancelled) {
+		if cancelled.Code == "BRANCH_REFUSED" {
+			return http.StatusConflict, cancelled.Reason
+		}
+		log.Print(err) // A technical reason is not for the buyer.
+		return http.StatusConflict, "cancelled"
+	}
+	var refused *trypact.RequestRefusedError
+	if errors.As(err, &refused) {
+		switch refused.Code {
+		case "XID_CONFLICT":
 			return http.StatusUnprocessableEntity, "key_reused"
-		case final.Status == http.StatusBadRequest:
+		case "INVALID_ARGUMENT", "LIMIT_EXCEEDED":
 			return http.StatusBadRequest, "invalid_request"
-		case final.Transaction != nil: // cancelled
-			return http.StatusConflict, final.Transaction.Reason
 		}
 	}
 	log.Print(err)
@@ -56,8 +61,7 @@ func checkout(client *trypact.Client) http.HandlerFunc {
 		key := r.Header.Get("Idempotency-Key")
 		var draft Draft
 		err := json.NewDecoder(http.MaxBytesReader(w, r.Body, bodyBytesMax)).Decode(&draft)
-		// In an xid, "~" precedes the number of the attempt.
-		if err != nil || key == "" || strings.Contains(key, "~") || len(draft.Lines) == 0 {
+		if err != nil || key == "" || len(draft.Lines) == 0 {
 			respond(w, http.StatusBadRequest, map[string]any{"error": "invalid_request"})
 			return
 		}

@@ -170,7 +170,7 @@ func TestCallOfABatchHasItsOwnTraceResultsExpiryAndCallbacks(t *testing.T) {
 			for _, c := range r.calls {
 				var shared int
 				must(0, c.ResultOf("a", &shared))
-				result := trypact.Expiring{Result: shared, At: time.Unix(4102444800, 0)}
+				result := trypact.Reserved{Result: shared, ExpiresAt: time.Unix(4102444800, 0)}
 				r.answers = append(r.answers, trypact.Accepted(c, result))
 				c.AfterTransaction(func() {
 					b.expectEffects("try1 try2")

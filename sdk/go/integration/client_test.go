@@ -111,13 +111,47 @@ func problem(status int, code string, header ...string) http.HandlerFunc {
 
 func disconnect(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
 
-func expectCode(t *testing.T, err error, code string) *trypact.Error {
+// expectOnly returns the error of type E, and fails if errors.As finds one of the two other types.
+func expectOnly[E error](t *testing.T, err error) (found E) {
 	t.Helper()
-	var problem *trypact.Error
-	if !errors.As(err, &problem) || problem.Code != code {
+	matches := 0
+	for _, target := range []any{
+		new(*trypact.TransactionCancelledError), new(*trypact.OutcomeUnknownError), new(*trypact.RequestRefusedError),
+	} {
+		if errors.As(err, target) {
+			matches++
+		}
+	}
+	if !errors.As(err, &found) || matches != 1 {
+		t.Fatalf("error %T (%[1]v), expected only %T", err, found)
+	}
+	return found
+}
+
+func expectRefused(t *testing.T, err error, code string) *trypact.RequestRefusedError {
+	t.Helper()
+	refused := expectOnly[*trypact.RequestRefusedError](t, err)
+	if refused.Code != code {
 		t.Fatalf("error %v, expected %s", err, code)
 	}
-	return problem
+	return refused
+}
+
+func expectCancelled(t *testing.T, err error, code string) *trypact.TransactionCancelledError {
+	t.Helper()
+	cancelled := expectOnly[*trypact.TransactionCancelledError](t, err)
+	if cancelled.Code != code || cancelled.Outcome.Decision != trypact.DecisionCancel {
+		t.Fatalf("error %v with %+v, expected %s", err, cancelled.Outcome, code)
+	}
+	return cancelled
+}
+
+func TestAttemptRefusesAnInvalidKey(t *testing.T) {
+	client := &trypact.Client{URL: variable(t, "TRYPACT_URL")}
+	for _, key := range []string{"", "a~2", "a b"} {
+		_, err := client.Attempt(background, key)
+		expectRefused(t, err, "INVALID_ARGUMENT")
+	}
 }
 
 func TestClientRepeatsWithItsGeneratedXid(t *testing.T) {
@@ -146,16 +180,16 @@ func TestClientReturnsFinalErrorsAfterALostResponse(t *testing.T) {
 	b := serveBank(t)
 	b.returns(nil, trypact.Refuse("NO"))
 	_, err := behindProxy(t, disconnect).Execute(background, b.request())
-	if refused := expectCode(t, err, "BRANCH_REFUSED"); refused.Reason != "NO" {
+	if refused := expectCancelled(t, err, "BRANCH_REFUSED"); refused.Reason != "NO" {
 		t.Fatal(refused)
 	}
 	request := b.request()
 	request.Branches[0].Payload = "other"
 	_, err = behindProxy(t, disconnect).Execute(background, request)
-	expectCode(t, err, "XID_CONFLICT")
+	expectRefused(t, err, "XID_CONFLICT")
 	request.Xid += "invalid"
 	_, err = behindProxy(t, disconnect).Execute(background, request)
-	expectCode(t, err, "TRANSACTION_FAILED")
+	expectCancelled(t, err, "TRANSACTION_FAILED")
 }
 
 func TestClientReportsARejectionAsUnknownAfterALostResponse(t *testing.T) {
@@ -171,13 +205,9 @@ func TestClientReportsARejectionAsUnknownAfterALostResponse(t *testing.T) {
 			_, err := client.Execute(ctx, b.request())
 			return err
 		}
-		var rejected *trypact.Error
-		if err := execute(rejection); !errors.As(err, &rejected) {
-			t.Fatal(err)
-		}
-		var unknown *trypact.UnknownOutcomeError
+		expectOnly[*trypact.RequestRefusedError](t, execute(rejection))
 		err := execute(disconnect, rejection)
-		if !errors.As(err, &unknown) || unknown.Xid != b.xid || errors.As(err, &rejected) {
+		if expectOnly[*trypact.OutcomeUnknownError](t, err).Xid != b.xid {
 			t.Fatal(err)
 		}
 		if !strings.Contains(err.Error(), "the coordinator at 127.0.0.1:") {
@@ -200,16 +230,21 @@ func (cancel cancelAfterRejection) RoundTrip(r *http.Request) (*http.Response, e
 
 func TestInteractiveTransactionRejectsARepeatedIDAndRollsBack(t *testing.T) {
 	b := serveBank(t)
-	tx := must(trypact.NewClient().Begin(background, trypact.Request{Xid: b.xid, Name: "pay"}))
-	var result amount
-	if err := tx.Try(background, debit, &result); err != nil || result != debit.Payload {
-		t.Fatal(result, err)
+	order := trypact.Request{Xid: b.xid, Name: "pay", Requires: []string{}}
+	debitTwice := func(ctx context.Context, tx *trypact.Transaction) error {
+		var result amount
+		if err := tx.Try(ctx, debit, &result); err != nil {
+			return err
+		}
+		if result != debit.Payload {
+			t.Error(result)
+		}
+		return tx.Try(ctx, debit, nil)
 	}
-	if tx.Try(background, debit, nil) == nil {
-		t.Fatal("a second branch with the same id is accepted")
-	}
-	must(0, tx.Rollback(background, "changed my mind"))
-	if _, err := tx.Commit(background); expectCode(t, err, "TRANSACTION_CANCELLED").Xid != tx.Xid {
+	_, err := trypact.NewClient().Run(background, order, debitTwice)
+	expectMessage(t, err, "give each branch its own ID")
+	_, err = trypact.NewClient().Run(background, order, func(context.Context, *trypact.Transaction) error { return nil })
+	if expectCancelled(t, err, "TRANSACTION_CANCELLED").Xid != b.xid {
 		t.Fatal(err)
 	}
 }
@@ -228,7 +263,7 @@ func TestBlockBeginsWithItsConcurrentFirstTries(t *testing.T) {
 		return http.DefaultTransport.RoundTrip(r)
 	})}
 	confirmed := must(client.Run(background, trypact.Request{Xid: b.xid, Name: "pay"},
-		func(ctx context.Context, tx *trypact.Interactive) error {
+		func(ctx context.Context, tx *trypact.Transaction) error {
 			second, done := debit, make(chan error)
 			second.ID = "second"
 			go func() { done <- tx.Try(ctx, second, nil) }()
@@ -243,19 +278,22 @@ func TestBlockRollsBackOnlyIfItMayHaveBegun(t *testing.T) {
 	b, client := serveBank(t), trypact.NewClient()
 	order := func(ctx context.Context, xid string) error {
 		_, err := client.Run(ctx, trypact.Request{Xid: xid, Name: "pay"},
-			func(ctx context.Context, tx *trypact.Interactive) error { return tx.Try(ctx, debit, nil) })
+			func(ctx context.Context, tx *trypact.Transaction) error { return tx.Try(ctx, debit, nil) })
 		return err
 	}
-	other := must(client.Begin(background, trypact.Request{Name: "other", Requires: []string{}}))
-	expectCode(t, order(background, other.Xid), "XID_CONFLICT")
-	must(other.Commit(background))
+	must(client.Run(background, trypact.Request{Name: "other"},
+		func(ctx context.Context, other *trypact.Transaction) error {
+			must(0, other.Try(ctx, debit, nil))
+			expectRefused(t, order(background, other.Xid), "XID_CONFLICT")
+			return nil
+		}))
 
 	ended, cancel := context.WithCancel(background)
 	cancel()
 	expectMessage(t, order(ended, b.xid), "is unknown")
 	// The first Try arrives after the rollback.
-	expectCode(t, order(background, b.xid), "TRANSACTION_CANCELLED")
-	b.expectEffects("")
+	expectCancelled(t, order(background, b.xid), "TRANSACTION_CANCELLED")
+	b.expectEffects("confirm9007199254740993 try") // only of the other transaction
 }
 
 func TestIndependentTransactionOutlastsTheRollbackOfItsBlock(t *testing.T) {
@@ -263,7 +301,7 @@ func TestIndependentTransactionOutlastsTheRollbackOfItsBlock(t *testing.T) {
 	inner := b.request()
 	inner.Independent = true
 	_, err := client.Run(background, trypact.Request{Name: "outer"},
-		func(ctx context.Context, _ *trypact.Interactive) error {
+		func(ctx context.Context, _ *trypact.Transaction) error {
 			must(client.Execute(ctx, inner))
 			return failure
 		})
@@ -289,7 +327,7 @@ func TestCompletionIsReported(t *testing.T) {
 	case <-time.After(time.Minute):
 		t.Fatal("no Try")
 	}
-	if expectCode(t, <-done, "BRANCH_REFUSED"); b.log.Len() > 0 {
+	if expectCancelled(t, <-done, "BRANCH_REFUSED"); b.log.Len() > 0 {
 		t.Fatal(&b.log)
 	}
 }
@@ -302,7 +340,7 @@ func TestResultThatIsTooLargeFailsItsBranchWithItsSize(t *testing.T) {
 		return strings.Repeat("x", 65535), nil
 	}
 	_, err := trypact.NewClient().Execute(background, b.request())
-	expectCode(t, err, "TRANSACTION_FAILED")
+	expectCancelled(t, err, "TRANSACTION_FAILED")
 	expectMessage(t, err, "it has 65537 bytes as JSON; allowed: at most 65536")
 	if tries.Load() != 1 {
 		t.Fatal(tries.Load(), "attempts")

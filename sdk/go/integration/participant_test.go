@@ -235,8 +235,8 @@ func TestRefusalRollsBackAndIsFinal(t *testing.T) {
 func TestTryWhoseResultIsFalseFailsWithoutAnEffect(t *testing.T) {
 	b := newBank(t, trypact.PostgreSQL)
 	key := trypact.Key{Xid: b.xid, BranchID: "b", Operation: "try"}
-	expiring := trypact.Expiring{Result: false, At: time.Now()}
-	for _, result := range []any{false, new(bool), expiring, map[string]bool{"ok": false}} {
+	reserved := trypact.Reserved{Result: false, ExpiresAt: time.Now()}
+	for _, result := range []any{false, new(bool), reserved, map[string]bool{"ok": false}} {
 		b.log.Reset()
 		b.returns(result, nil)
 		b.expect(b.debit("try"), `500 {"error": "handler_failed"`)
@@ -601,7 +601,7 @@ func TestHandlerCanRetryLaterAndExpire(t *testing.T) {
 			b.t.Fatal(after)
 		}
 		b.expectEffects("")
-		b.returns(trypact.Expiring{Result: 1, At: time.Unix(4102444800, 0)}, nil)
+		b.returns(trypact.Reserved{Result: 1, ExpiresAt: time.Unix(4102444800, 0)}, nil)
 		b.expect(b.debit("try"), `200 {"ok": 1, "expires_at": "2100-01-01T00:00:00`)
 	})
 }
@@ -612,7 +612,7 @@ func TestPendingOperationIsCompletedOnce(t *testing.T) {
 		key, ctx := trypact.Key{Xid: b.xid, BranchID: "b", Operation: "try"}, context.Background()
 		effect := func(tx *sql.Tx) error { return b.write(tx, "completed") }
 		b.returns(nil, trypact.ErrPending)
-		expectError(b.t, b.Complete(ctx, key, 1, effect), trypact.ErrTooEarly)
+		expectError(b.t, b.Complete(ctx, key, 1, effect), trypact.ErrCompletionTooEarly)
 		b.expect(b.debit("try"), `202 {"pending": true}`)
 		aborted := func(tx *sql.Tx) error { b.abort(tx); effect(tx); return nil }
 		if b.Complete(ctx, key, 1, aborted) == nil {
@@ -639,7 +639,7 @@ func TestDeclinedTryIsUndoneByItsCancelOrElseByTheEffect(t *testing.T) {
 		expectError(b.t, decline(), trypact.ErrAlreadyCompleted)
 		b.expect(b.debit("try"), `200 {"refused": "NO"}`)
 		b.expect(b.debit("cancel"), `200 {"ok": null}`)
-		expectError(b.t, decline(), trypact.ErrCancelled)
+		expectError(b.t, decline(), trypact.ErrCancelledBeforeCompletion)
 		b.expectEffects("cancel0 try")
 
 		b.xid += "/pivot"

@@ -53,7 +53,7 @@ func ownOrder(t *testing.T, action string) trypact.Request {
 
 func tryInBlock(ctx context.Context, order trypact.Request) error {
 	_, err := trypact.NewClient().Run(ctx, trypact.Request{Name: order.Name, Timeout: order.Timeout},
-		func(ctx context.Context, tx *trypact.Interactive) error { return tx.Try(ctx, order.Branches[0], nil) })
+		func(ctx context.Context, tx *trypact.Transaction) error { return tx.Try(ctx, order.Branches[0], nil) })
 	return err
 }
 

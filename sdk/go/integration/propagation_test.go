@@ -90,7 +90,7 @@ func (s *service) received(name string) []string {
 func runOrder(ctx context.Context, xid string, block func(context.Context) error) error {
 	order := trypact.Request{Xid: xid, Name: "order", Requires: []string{}, TraceParent: traceParent}
 	_, err := trypact.NewClient().Run(ctx, order,
-		func(ctx context.Context, _ *trypact.Interactive) error { return block(ctx) })
+		func(ctx context.Context, _ *trypact.Transaction) error { return block(ctx) })
 	return err
 }
 
@@ -120,7 +120,7 @@ func TestCommitIsRejectedAndRollsBackWhenAServiceHasNotJoined(t *testing.T) {
 	err := runOrder(background, "", func(ctx context.Context) error {
 		return s.call(ctx, "/plain", nil)
 	})
-	xid := expectCode(t, err, "CALL_NOT_JOINED").Xid
+	xid := expectRefused(t, err, "CALL_NOT_JOINED").Xid
 	expectValues(t, []string{string(must(trypact.NewClient().Get(background, xid)).Decision)}, "cancel")
 }
 
@@ -134,7 +134,7 @@ func TestRepeatedRunNeedsReceiptsOfItsOwn(t *testing.T) {
 	must(0, order("", "/join"))
 	xid := s.received("trypact-xid")[0]
 	must(0, order(xid, "/join"))
-	expectCode(t, order(xid, "/plain"), "ALREADY_CONFIRMED")
+	expectRefused(t, order(xid, "/plain"), "ALREADY_CONFIRMED")
 }
 
 func TestJoinLeavesNoReceiptWhenItsBlockFails(t *testing.T) {
@@ -143,7 +143,7 @@ func TestJoinLeavesNoReceiptWhenItsBlockFails(t *testing.T) {
 	err := runOrder(background, "", func(ctx context.Context) error {
 		return s.call(ctx, "/join", nil)
 	})
-	expectCode(t, err, "CALL_NOT_JOINED")
+	expectRefused(t, err, "CALL_NOT_JOINED")
 }
 
 func TestJoinLeavesNoReceiptWhenAProxyDropsTheRunHeader(t *testing.T) {
@@ -157,7 +157,7 @@ func TestJoinLeavesNoReceiptWhenAProxyDropsTheRunHeader(t *testing.T) {
 		return trypact.NewClient().Join(request,
 			func(context.Context, *trypact.ActiveTransaction) error { return nil })
 	})
-	expectCode(t, err, "CALL_NOT_JOINED")
+	expectRefused(t, err, "CALL_NOT_JOINED")
 }
 
 func TestJoinCancelsWhenAFurtherServiceHasNotJoined(t *testing.T) {
@@ -166,7 +166,7 @@ func TestJoinCancelsWhenAFurtherServiceHasNotJoined(t *testing.T) {
 	err := runOrder(background, "", func(ctx context.Context) error {
 		return middle.call(ctx, "/join", nil)
 	})
-	expectCode(t, err, "TRANSACTION_CANCELLED")
+	expectCancelled(t, err, "TRANSACTION_CANCELLED")
 	expectMessage(t, err, "CALL_NOT_JOINED")
 }
 
@@ -176,7 +176,7 @@ func TestJoinCancelsWhenItsOnlyCallHasFailed(t *testing.T) {
 	err := runOrder(background, "", func(ctx context.Context) error {
 		return middle.call(ctx, "/join", nil)
 	})
-	expectCode(t, err, "TRANSACTION_CANCELLED")
+	expectCancelled(t, err, "TRANSACTION_CANCELLED")
 	expectMessage(t, err, "in call POST /join:")
 	expectMessage(t, err, "POST /status/429 (429)")
 }
@@ -211,7 +211,7 @@ func TestTransportPreventsTheCommitWhenARedirectHasNoResponse(t *testing.T) {
 		_ = s.call(ctx, "/redirect/307", nil)
 		return nil
 	})
-	expectCode(t, err, "TRY_UNSETTLED")
+	expectRefused(t, err, "TRY_UNSETTLED")
 }
 
 func TestTransportReplacesCopiedHeadersAndRemovesThemOutside(t *testing.T) {
@@ -245,7 +245,7 @@ func TestTransportPreventsTheCommitWhenABodyIsCut(t *testing.T) {
 		expectMessage(t, s.call(ctx, "/cut", nil), "unexpected EOF")
 		return nil
 	})
-	expectCode(t, err, "TRY_UNSETTLED")
+	expectRefused(t, err, "TRY_UNSETTLED")
 }
 
 func TestContextWithCallIDRepeatsItsCallUntilASuccess(t *testing.T) {
@@ -268,7 +268,7 @@ func TestContextWithCallIDRejectsARequestAfterASuccess(t *testing.T) {
 		expectMessage(t, s.call(pay, "/join", nil), "its own id")
 		return s.call(trypact.WithCallID(ctx, "pay"), "/join", nil)
 	})
-	expectCode(t, err, "TRY_UNSETTLED")
+	expectRefused(t, err, "TRY_UNSETTLED")
 	expectValues(t, s.received("trypact-call"), "pay", "pay")
 }
 
@@ -369,13 +369,13 @@ func TestCallIsOptionalOnlyIfAllItsRequestsAre(t *testing.T) {
 		must(0, order(path, true, true))
 		expectMessage(t, order(path, true, false, true), message)
 	}
-	expectCode(t, order("/plain", true), "CALL_NOT_JOINED")
+	expectRefused(t, order("/plain", true), "CALL_NOT_JOINED")
 }
 
 func TestUndeclaredCallPreventsTheCommitEvenIfADeclarationFollows(t *testing.T) {
 	s := serveService(t)
 	_, err := trypact.NewClient().Run(background, trypact.Request{Name: "order"},
-		func(ctx context.Context, tx *trypact.Interactive) error {
+		func(ctx context.Context, tx *trypact.Transaction) error {
 			expectMessage(t, s.call(trypact.Optional(ctx), "/join", nil), "declare the participants")
 			return tx.Require()
 		})
@@ -386,9 +386,12 @@ func TestUndeclaredCallPreventsTheCommitEvenIfADeclarationFollows(t *testing.T) 
 func TestRequirementIsRejectedWhenItCannotBeChecked(t *testing.T) {
 	variable(t, "TRYPACT_URL")
 	client, order := trypact.NewClient(), trypact.Request{Name: "order", Requires: []string{}}
-	tx := must(client.Begin(background, order))
-	must(tx.Commit(background))
-	expectMessage(t, tx.Require("bank"), "has ended")
+	var ended *trypact.Transaction
+	must(client.Run(background, order, func(_ context.Context, tx *trypact.Transaction) error {
+		ended = tx
+		return nil
+	}))
+	expectMessage(t, ended.Require("bank"), "has ended")
 	order.Branches = []trypact.Branch{debit}
 	expectMessage(t, execute(background, order), "takes no Requires")
 }
@@ -400,7 +403,7 @@ func TestRepetitionPreventsTheCommitUntilItHasAStatus(t *testing.T) {
 		must(trypact.BeginCall(trypact.WithCallID(ctx, "pay"), "Debit"))
 		return nil
 	})
-	expectCode(t, err, "TRY_UNSETTLED")
+	expectRefused(t, err, "TRY_UNSETTLED")
 }
 
 func TestCallIsRejectedAfterTheEndOfItsBlock(t *testing.T) {
@@ -432,9 +435,9 @@ func TestCallWritesMetadataAndJudgesGRPCCodes(t *testing.T) {
 			return nil
 		})
 	}
-	expectCode(t, order(ok), "CALL_NOT_JOINED")
+	expectRefused(t, order(ok), "CALL_NOT_JOINED")
 	expectMessage(t, order(notFound), "Debit (gRPC status 5)")
-	expectCode(t, order(unavailable), "TRY_UNSETTLED")
+	expectRefused(t, order(unavailable), "TRY_UNSETTLED")
 }
 
 func incomingRequest() *http.Request {
@@ -452,7 +455,7 @@ func TestJoinRejectsMalformedHeadersBeforeItsBlock(t *testing.T) {
 			err := trypact.NewClient().Join(request, func(context.Context, *trypact.ActiveTransaction) error {
 				return fmt.Errorf("the block has run with %s: %q", name, values)
 			})
-			expectCode(t, err, "INVALID_ARGUMENT")
+			expectRefused(t, err, "INVALID_ARGUMENT")
 			expectMessage(t, err, strings.ToLower(name))
 		}
 	}

@@ -83,7 +83,7 @@ func TestInstanceRegistersEachNameUntilItsContextEnds(t *testing.T) {
 	log, stop = register(t, newShop(t, db, "north.restock"))
 	defer stop()
 	log.expect(t, "is registered")
-	expectCode(t, execute(background, ownOrder(t, "north.sell")), "UNKNOWN_ACTION")
+	expectRefused(t, execute(background, ownOrder(t, "north.sell")), "UNKNOWN_ACTION")
 }
 
 func TestInstanceLogsAFailureOnceAndHasNoKeyUntilItIsAccepted(t *testing.T) {

@@ -93,7 +93,7 @@ async def used_coupon(shop: Shop) -> None:
 
 async def note_too_long(shop: Shop) -> None:
     status, reason = await shop.buy(shop.buyer(), note="x" * 101)
-    expected = "cancelled" if shop.language == "typescript" else "GIVEN_UP"
+    expected = "cancelled" if shop.language != "spring" else "GIVEN_UP"
     assert (status, reason.partition(":")[0]) == (409, expected)
 
 

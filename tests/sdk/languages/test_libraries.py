@@ -69,6 +69,7 @@ def servers(
 
 @pytest.mark.go
 def test_go_library_passes_its_tests(servers: dict[str, str]) -> None:
+    go(GO_LIBRARY, "test", "-count=1")
     go(GO_LIBRARY / "integration", "test", "-count=1", "-short", **servers)
 
 

@@ -84,7 +84,7 @@ func work(tx *sql.Tx, call trypact.Call[order]) (any, error) {
 	case "pend":
 		return nil, trypact.ErrPending
 	case "expire":
-		return trypact.Expiring{Result: result, At: time.Now().Add(time.Second)}, nil
+		return trypact.Reserved{Result: result, ExpiresAt: time.Now().Add(time.Second)}, nil
 	}
 	return result, err
 }
@@ -193,13 +193,15 @@ func initiate(_ *sql.Tx, call trypact.Call[booking]) (any, error) {
 		{Action: "library.read", Kind: trypact.KindSaga, Payload: after, After: after},
 	}
 	must(client.Execute(ctx, trypact.Request{Xid: "one-shot", Name: "trip", Branches: steps}))
-	tx := must(client.Begin(ctx, trypact.Request{Xid: "interactive", Name: "trip"}))
-	for _, step := range steps {
-		if err := tx.Try(ctx, step, nil); err != nil {
-			return nil, err
+	trip := trypact.Request{Xid: "interactive", Name: "trip"}
+	return client.Run(ctx, trip, func(ctx context.Context, tx *trypact.Transaction) error {
+		for _, step := range steps {
+			if err := tx.Try(ctx, step, nil); err != nil {
+				return err
+			}
 		}
-	}
-	return tx.Commit(ctx)
+		return nil
+	})
 }
 
 type added struct {
@@ -318,10 +320,10 @@ func serveLibrary(library *trypact.Participant[*sql.Tx]) {
 		}
 		err := library.Complete(r.Context(), key, result, effect)
 		name, isKnown := map[error]string{
-			nil:                         "null",
-			trypact.ErrTooEarly:         `"CompletionTooEarly"`,
-			trypact.ErrAlreadyCompleted: `"AlreadyCompleted"`,
-			trypact.ErrCancelled:        `"Cancelled"`,
+			nil:                                  "null",
+			trypact.ErrCompletionTooEarly:        `"CompletionTooEarly"`,
+			trypact.ErrAlreadyCompleted:          `"AlreadyCompleted"`,
+			trypact.ErrCancelledBeforeCompletion: `"Cancelled"`,
 		}[err]
 		if !isKnown {
 			name = fmt.Sprintf("%q", err)

@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"os"
 	"regexp"
+	"strings"
 	"time"
 
 	_ "github.com/jackc/pgx/v5/stdlib"
@@ -58,7 +59,7 @@ func initiate(r *http.Request, s script) (result any, err error) {
 		_, err = client.Execute(ctx, request)
 		return nil, err
 	}
-	_, err = client.Run(ctx, request, func(ctx context.Context, tx *trypact.Interactive) error {
+	_, err = client.Run(ctx, request, func(ctx context.Context, tx *trypact.Transaction) error {
 		result, err = perform(ctx, &tx.ActiveTransaction, tx, s.Steps)
 		return err
 	})
@@ -77,7 +78,7 @@ func join(r *http.Request, s script) (result any, err error) {
 }
 
 func perform(
-	ctx context.Context, tx *trypact.ActiveTransaction, own *trypact.Interactive, list []byte,
+	ctx context.Context, tx *trypact.ActiveTransaction, own *trypact.Transaction, list []byte,
 ) ([]any, error) {
 	var steps []step
 	_ = json.Unmarshal(list, &steps) // the list may be missing
@@ -225,6 +226,20 @@ func relay(ctx context.Context, _ *sql.Tx, incoming trypact.Call[string]) (any, 
 	return nil, nil
 }
 
+// typesOf returns Python's name for each type of error that errors.As finds.
+func typesOf(err error) (names string) {
+	if errors.As(err, new(*trypact.TransactionCancelledError)) {
+		names += "TransactionCancelled: "
+	}
+	if errors.As(err, new(*trypact.OutcomeUnknownError)) {
+		names += "OutcomeUnknown: "
+	}
+	if errors.As(err, new(*trypact.RequestRefusedError)) {
+		names += "RequestRefused: "
+	}
+	return names
+}
+
 func route(run func(*http.Request, script) (any, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var s script
@@ -232,7 +247,7 @@ func route(run func(*http.Request, script) (any, error)) http.HandlerFunc {
 		r = r.WithContext(context.WithValue(r.Context(), incomingHeader{}, r.Header))
 		result, err := run(r, s)
 		if err != nil {
-			http.Error(w, err.Error(), http.StatusConflict)
+			http.Error(w, typesOf(err)+strings.TrimPrefix(err.Error(), "trypact: "), http.StatusConflict)
 			return
 		}
 		json.NewEncoder(w).Encode(result)

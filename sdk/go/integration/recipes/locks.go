@@ -75,7 +75,7 @@ func serveLocks(db *sql.DB, dialect trypact.Dialect) {
 }
 
 func serveDebit(
-	route string, transactions trypact.Transactions[*sql.Tx], try trypact.TryHandler[*sql.Tx, Payment],
+	route string, transactions trypact.LocalTransactions[*sql.Tx], try trypact.TryHandler[*sql.Tx, Payment],
 ) {
 	wallet := must(trypact.NewParticipantWith(transactions, secret))
 	refund := func(ctx context.Context, tx *sql.Tx, call trypact.Call[Payment]) error {

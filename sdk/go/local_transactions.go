@@ -8,10 +8,10 @@ import (
 	"errors"
 )
 
-// Transactions runs work in a new local transaction, of which handlers receive a Tx. If work fails,
+// LocalTransactions runs work in a new local transaction, of which handlers receive a Tx. If work fails,
 // it rolls back and returns that error. Otherwise it commits, and returns the error of the commit.
 // On MySQL, its connection must have autocommit off, as with [SQLTransactions].
-type Transactions[Tx any] func(ctx context.Context, call Envelope, work Work[Tx]) error
+type LocalTransactions[Tx any] func(ctx context.Context, call Envelope, work Work[Tx]) error
 
 // Work runs a handler with tx, and the fence's queries on conn. Both must be the same transaction.
 type Work[Tx any] func(tx Tx, conn Conn) error
@@ -56,7 +56,7 @@ func ConnOf[Row interface{ Scan(...any) error }](
 }
 
 // SQLTransactions returns the transactions of database/sql, which [NewParticipant] uses.
-func SQLTransactions(db *sql.DB, dialect Dialect) Transactions[*sql.Tx] {
+func SQLTransactions(db *sql.DB, dialect Dialect) LocalTransactions[*sql.Tx] {
 	return func(ctx context.Context, _ Envelope, work Work[*sql.Tx]) error {
 		conn, err := db.Conn(ctx)
 		if err != nil {
