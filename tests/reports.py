@@ -2,6 +2,7 @@
 
 The logs of a test are its traceback, its captured output, the output that its servers and other
 processes wrote while it ran, and the files `*.log` that changed in pytest's temporary folders.
+A test also fails if that output reports a data race.
 """
 
 import re
@@ -34,6 +35,14 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
     """Discard the output of earlier tests."""
     process_output.take()
     (_temporary_folder(item) / _START_FILE).touch()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown() -> Generator[None]:
+    """Fail after a data race in a Go service, which has no exit code because tests kill it."""
+    yield
+    if racing := process_output.take_racing_processes():
+        pytest.fail(f"data race in {sorted(racing)}; --keep-logs saves the report", pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -4,11 +4,19 @@ from collections import deque
 
 # Servers outlive tests, and benchmarks never take their lines, so the number is limited.
 _lines: deque[tuple[str, str]] = deque(maxlen=100_000)
+_racing_processes: deque[str] = deque()
 
 
 def record(program: str, pid: int, text: str) -> None:
     """Add output of a process. Any thread may call this."""
     _lines.append((f"{program}-{pid}", text))
+    if "WARNING: DATA RACE" in text:
+        _racing_processes.append(f"{program}-{pid}")
+
+
+def take_racing_processes() -> set[str]:
+    """Return the processes in which Go's race detector has reported a race since the last call."""
+    return {_racing_processes.popleft() for _ in range(len(_racing_processes))}
 
 
 def take() -> dict[str, str]:

@@ -39,7 +39,7 @@ from tests.sdk.languages.builds import start_limits, start_seats
 from tests.sdk.languages.wallet import start_wallet
 from tests.support.django_stock import add_database
 from tests.support.http_participant import Deployment, Service, deployed, response, served
-from tests.support.language_services import SECRET, install_fence
+from tests.support.language_services import SECRET, TOOL_SECONDS_MAX, install_fence
 from tests.support.metrics_client import scrape
 from tests.support.routines import Session
 from tests.support.waiting import until
@@ -192,6 +192,7 @@ async def check_cleanup(folder: Path, fence: Fence, front: Front) -> None:
         ),
     ],
 )
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
 async def test_coordinator_cleans_the_fence_of_a_library(
     request: pytest.FixtureRequest, tmp_path: Path, name: str, database: str, start: Any
 ) -> None:

@@ -24,36 +24,40 @@ def npm(folder: Path, *arguments: str, **variables: str) -> str:
 
 
 def build_go() -> None:
-    """Compile the example in Go. Needs the marker `go`."""
-    build_once("go", lambda: go(GO_EXAMPLE, "build"))
+    """Compile the example in Go where its tutorial expects it. Needs the marker `go`."""
+    build_once("go", lambda: go(GO_EXAMPLE, "build", "-race"))
 
 
-def go_recipes_command() -> list[Path]:
-    """Build the service with the recipes for Go, and return its command."""
-    program = ROOT / "build" / "go-recipes"
-    build_once("go-recipes", lambda: go(GO_RECIPES, "build", "-o", str(program)))
+def _go_command(name: str, folder: Path) -> list[str | Path]:
+    """Build a service with the race detector, whose reports fail the running test."""
+    program = ROOT / "build" / name
+    build_once(name, lambda: go(folder, "build", "-race", "-o", str(program)))
     return [program]
+
+
+def go_recipes_command() -> list[str | Path]:
+    """Build the service with the recipes for Go, and return its command."""
+    return _go_command("go-recipes", GO_RECIPES)
 
 
 def go_abilities_command() -> list[str | Path]:
     """Build the service for the scenarios of a participant, and return its command."""
-    folder, program = GO_LIBRARY / "integration" / "abilities", ROOT / "build" / "go-abilities"
-    build_once("go-abilities", lambda: go(folder, "build", "-o", str(program)))
-    return [program]
+    return _go_command("go-abilities", GO_LIBRARY / "integration" / "abilities")
+
+
+def go_initiator_command() -> list[str | Path]:
+    """Build the service for the scenarios of an initiator, and return its command."""
+    return _go_command("go-initiator", GO_LIBRARY / "integration" / "initiator")
 
 
 def go_batch_bank_command() -> list[str | Path]:
     """Build the bank with batch handlers, and return its command."""
-    folder, program = GO_LIBRARY / "integration" / "batchbank", ROOT / "build" / "go-batch-bank"
-    build_once("go-batch-bank", lambda: go(folder, "build", "-o", str(program)))
-    return [program]
+    return _go_command("go-batch-bank", GO_LIBRARY / "integration" / "batchbank")
 
 
 def go_orders_command() -> list[str | Path]:
     """Build the README's order service, and return its command."""
-    program = ROOT / "build" / "go-orders"
-    build_once("go-orders", lambda: go(GO_ORDERS, "build", "-o", str(program)))
-    return [program]
+    return _go_command("go-orders", GO_ORDERS)
 
 
 def start_limits(database_url: str, secret: str = SECRET, port: int = 0) -> Service:

@@ -68,9 +68,10 @@ def servers(
 
 
 @pytest.mark.go
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
 def test_go_library_passes_its_tests(servers: dict[str, str]) -> None:
-    go(GO_LIBRARY, "test", "-count=1")
-    go(GO_LIBRARY / "integration", "test", "-count=1", "-short", **servers)
+    go(GO_LIBRARY, "test", "-race", "-count=1")
+    go(GO_LIBRARY / "integration", "test", "-race", "-count=1", "-short", **servers)
 
 
 @pytest.mark.go
@@ -79,26 +80,34 @@ def test_go_library_passes_its_tests(servers: dict[str, str]) -> None:
 def test_go_service_confirms_all_orders_when_it_is_busy(servers: dict[str, str]) -> None:
     name = "TestBusyServiceConfirmsAllOrders"
 
-    output = go(GO_LIBRARY / "integration", "test", "-count=1", "-v", "-run", name, **servers)
+    output = go(
+        GO_LIBRARY / "integration", "test", "-race", "-count=1", "-v", "-run", name, **servers
+    )
 
     assert f"PASS: {name}" in output
 
 
 @pytest.mark.go
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
 def test_go_code_passes_gofmt_and_vet() -> None:
     gofmt = Path(go(GO_LIBRARY, "env", "GOROOT").strip()) / "bin" / "gofmt"
 
     assert run_tool([gofmt, "-l", GO_LIBRARY, GO_EXAMPLE], ROOT) == ""
     for module in GO_MODULES:
-        go(module, "vet", "./...")
+        # With the flag of the other builds, the dependencies are compiled only once.
+        go(module, "vet", "-race", "./...")
 
 
 @pytest.mark.go
 @pytest.mark.go_linters
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
 def test_go_code_passes_staticcheck_and_revive() -> None:
     staticcheck, revive = require("go_linters")
-    # Both programs run `go`.
-    variables = {"PATH": f"{require('go')[0].parent}:{os.environ['PATH']}"}
+    # Both programs run `go`, which reuses the packages of the other builds only with `-race`.
+    variables = {
+        "PATH": f"{require('go')[0].parent}:{os.environ['PATH']}",
+        "GOFLAGS": f"-race {go(GO_LIBRARY, 'env', 'GOFLAGS').strip()}",
+    }
 
     for module in GO_MODULES:
         run_tool([staticcheck, "./..."], module, variables)

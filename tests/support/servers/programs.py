@@ -82,7 +82,8 @@ PROGRAMS = {
     "jdk25": _jdk(25),
     "chromium": Program(("chromium",), "chromium"),
     "node": Program(("node", "npm"), "nodejs npm"),
-    "go": Program(("go",), "golang-go", f"{_PATH}:/usr/local/go/bin"),
+    # The race detector needs a C compiler.
+    "go": Program(("go", "gcc"), "golang-go gcc libc6-dev", f"{_PATH}:/usr/local/go/bin"),
     "go_linters": Program(
         ("staticcheck", "revive"),
         "",

@@ -27,13 +27,11 @@ from tests.sdk.languages import builds, wallet
 from tests.support.language_services import (
     SECRET,
     Service,
-    build_once,
     connect,
     execute,
     install_fence,
     run_tool,
 )
-from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, free_address, start_coordinator
 from tests.support.servers.programs import require
 from tests.support.waiting import SECONDS_MAX, wait_until
@@ -245,12 +243,7 @@ class Initiator(Service):
 
     def _command_of(self, column: str) -> list[str | Path]:
         if column == "Go":
-            folder, program = (
-                builds.GO_LIBRARY / "integration/initiator",
-                ROOT / "build/go-initiator",
-            )
-            build_once("go-initiator", lambda: builds.go(folder, "build", "-o", str(program)))
-            return [program]
+            return builds.go_initiator_command()
         if column == "Java":
             database = wallet.jdbc_url("postgres", self.system.database_url)
             return [*wallet.recipes_command(database, "Initiator"), self.system.folder / "tomcat"]
