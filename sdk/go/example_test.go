@@ -6,8 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log"
 	"net/http"
+	"net/http/httptest"
 	"time"
 
 	"trypact.example/trypact"
@@ -201,4 +203,85 @@ func send(client *http.Client, request *http.Request) (status int, body []byte, 
 func ExampleBeginCall() {
 	request, _ := http.NewRequest("POST", "http://storage/sales", nil)
 	fmt.Println(send(http.DefaultClient, request))
+}
+
+// A key usually comes from the buyer's request, so an invalid key is refused like other bad input.
+func ExampleRequestRefusedError() {
+	_, err := trypact.NewClient().Attempt(context.Background(), "order-17~2")
+
+	var refused *trypact.RequestRefusedError
+	if errors.As(err, &refused) {
+		fmt.Println(refused.Code)
+	}
+	// Output: INVALID_ARGUMENT
+}
+
+// If the context ends before the coordinator responds, the transaction may still be confirmed.
+func ExampleOutcomeUnknownError() {
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Millisecond)
+	defer cancel()
+	unreachable := &trypact.Client{URL: "http://127.0.0.1:1"}
+	_, err := unreachable.Execute(ctx, trypact.Request{
+		Xid:      "transfer-17",
+		Name:     "transfer",
+		Branches: []trypact.Branch{{Action: "wallet.debit", Payload: 500}},
+	})
+
+	var unknown *trypact.OutcomeUnknownError
+	if errors.As(err, &unknown) {
+		fmt.Println("retry with the xid", unknown.Xid)
+	}
+	// Output: retry with the xid transfer-17
+}
+
+// Run returns the block's own error unchanged.
+func ExampleClient_Run_blockError() {
+	errEmptyCart := errors.New("the cart is empty")
+	_, err := trypact.NewClient().Run(context.Background(), trypact.Request{Name: "order"},
+		func(context.Context, *trypact.Transaction) error { return errEmptyCart })
+
+	fmt.Println(errors.Is(err, errEmptyCart))
+	// Output: true
+}
+
+// Join does not run its block for a caller that has not propagated a transaction.
+func ExampleClient_Join_withoutTransaction() {
+	request := httptest.NewRequest("POST", "/sales", nil)
+	err := trypact.NewClient().Join(request, func(context.Context, *trypact.ActiveTransaction) error {
+		fmt.Println("joined")
+		return nil
+	})
+
+	var refused *trypact.RequestRefusedError
+	if errors.As(err, &refused) {
+		fmt.Println(refused.Code)
+	}
+	// Output: NO_TRANSACTION
+}
+
+// A handler is an ordinary function, so a unit test can call it and inspect its refusal.
+func ExampleRefuse() {
+	try := func(_ context.Context, _ *sql.Tx, call trypact.Call[int64]) (any, error) {
+		if call.Payload <= 0 {
+			return nil, trypact.Refuse("INVALID_AMOUNT")
+		}
+		return call.Payload, nil
+	}
+	_, err := try(context.Background(), nil, trypact.Call[int64]{Payload: -5})
+
+	var refusal *trypact.Refusal
+	if errors.As(err, &refusal) {
+		fmt.Println(refusal.Reason)
+	}
+	// Output: INVALID_AMOUNT
+}
+
+// A migration can read the script that creates the fence from [trypact.SQL].
+func Example_fenceScripts() {
+	scripts, err := fs.Glob(trypact.SQL, "sql/*.sql")
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(scripts)
+	// Output: [sql/mysql-plain.sql sql/mysql.sql sql/postgresql.sql]
 }

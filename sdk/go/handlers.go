@@ -1,5 +1,3 @@
-// Package trypact lets a service take part in the transactions of a trypact coordinator
-// ([Participant]) and start them ([Client]), both over HTTP.
 package trypact
 
 import (
