@@ -46,7 +46,7 @@ func Message[Tx, P any](
 // A fixed URL gets these settings from `trypact participant add` instead.
 type ActionOption func(*declaration, Kind) error
 
-// WithCallTimeout sets how long the coordinator waits for an answer before it repeats a call. It
+// WithCallTimeout sets how long the coordinator waits for an answer before it retries a call. It
 // applies to all kinds of the action.
 func WithCallTimeout(timeout time.Duration) ActionOption {
 	return func(action *declaration, _ Kind) (err error) {
@@ -59,7 +59,7 @@ func WithCallTimeout(timeout time.Duration) ActionOption {
 func WithTopic(topic string) ActionOption {
 	return func(action *declaration, kind Kind) error {
 		if kind != KindMessage && kind != KindNotice {
-			return fmt.Errorf("trypact: WithTopic is an option of a %s action; allowed: Message", kind)
+			return fmt.Errorf("trypact: WithTopic applies only to Message and BatchMessage, got a %s action", kind)
 		}
 		if !slices.Contains(action.Topics, topic) {
 			action.Topics = append(action.Topics, topic)
@@ -82,7 +82,7 @@ func (p *Participant[Tx]) declare(action string, kind Kind, options []ActionOpti
 	}
 	participant, verb, hasVerb := strings.Cut(action, ".")
 	if !hasVerb {
-		panic(fmt.Sprintf("trypact: the action %q is invalid; allowed: PARTICIPANT.VERB", action))
+		panic(fmt.Sprintf("trypact: an action must have the form PARTICIPANT.VERB, got %q", action))
 	}
 	declared := p.declarationOf(participant, verb)
 	if slices.Contains(declared.Kinds, kind) {

@@ -116,10 +116,10 @@ func (h BatchTryHandler[Tx, P]) runAlone(ctx context.Context, tx Tx, raw Envelop
 
 // inOrderOf sorts the answers of a handler, and fails unless each call has exactly one.
 func inOrderOf(calls []Envelope, answers []Answer) ([]Answer, error) {
-	const allowed = "allowed: one trypact.Accepted or trypact.Refused for each call"
+	const remedy = "return one trypact.Accepted or trypact.Refused for each call"
 	if len(answers) != len(calls) {
 		return nil, fmt.Errorf("the batch handler has returned %d answers for %d calls; %s",
-			len(answers), len(calls), allowed)
+			len(answers), len(calls), remedy)
 	}
 	byKey := make(map[Key]Answer, len(answers))
 	for _, answer := range answers {
@@ -129,7 +129,7 @@ func inOrderOf(calls []Envelope, answers []Answer) ([]Answer, error) {
 	for i, call := range calls {
 		var isAnswered bool
 		if ordered[i], isAnswered = byKey[call.Key]; !isAnswered {
-			return nil, fmt.Errorf("the batch handler has returned no answer for %s; %s", call.Xid, allowed)
+			return nil, fmt.Errorf("the batch handler has returned no answer for %s; %s", call.Xid, remedy)
 		}
 	}
 	return ordered, nil

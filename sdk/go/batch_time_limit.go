@@ -52,7 +52,7 @@ func withinLimit(
 
 // applyTo limits a local transaction that has just begun.
 func (l timeLimit) applyTo(ctx context.Context, conn Conn) error {
-	l.resume() // LocalTransactions may repeat its work after a failed commit
+	l.resume() // LocalTransactions may retry its work after a failed commit
 	if conn.dialect == MySQL {
 		return nil
 	}

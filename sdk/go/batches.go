@@ -30,7 +30,7 @@ const (
 )
 
 var (
-	errNotABatch = errors.New("the batch is invalid; allowed: 2 to 32 calls of different branches in at " +
+	errNotABatch = errors.New("a batch must have 2 to 32 calls of different branches in at " +
 		"most 256 KiB, with the same action, kind, operation, database, fence_id and timeout_ms")
 	errMixedMetadata = errors.New("the calls differ in their metadata, which LocalTransactions may read")
 	errCaughtError   = errors.New("the handler has refused a call, and one of its statements has failed")

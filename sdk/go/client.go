@@ -39,7 +39,7 @@ type Client struct {
 	URL       string // the coordinator's HTTP address
 	Token     string
 	TokenFile string       // read for each request if Token is empty, so that it can be replaced
-	HTTP      *http.Client // nil for connections of the library's own, without a limit
+	HTTP      *http.Client // nil selects the library's own connection pool, which has no limit
 }
 
 // ownTransport shares no connections and no limits with the application, whose requests could
@@ -65,8 +65,8 @@ var ownTransport = sync.OnceValue(func() *http.Transport {
 	return transport
 })
 
-// NewClient returns a client for TRYPACT_URL, by default that of `trypact dev`, and for
-// TRYPACT_TOKEN_FILE or else TRYPACT_TOKEN.
+// NewClient returns a client for the coordinator at TRYPACT_URL, by default the address of
+// `trypact dev`. It reads the token from TRYPACT_TOKEN_FILE, or else from TRYPACT_TOKEN.
 func NewClient() *Client {
 	client := &Client{URL: os.Getenv("TRYPACT_URL"), TokenFile: os.Getenv("TRYPACT_TOKEN_FILE")}
 	if client.TokenFile == "" {
@@ -80,11 +80,11 @@ func NewClient() *Client {
 
 // Request describes a transaction.
 type Request struct {
-	// Xid is the idempotency key. It is generated if it is empty.
+	// Xid is the transaction's id, and its idempotency key. It is generated if it is empty.
 	Xid string
 	// Name is the type of the transaction, such as "order".
 	Name string
-	// Branches are those of [Client.Execute]. An interactive transaction starts without any.
+	// Branches lists the branches for [Client.Execute]. An interactive transaction starts without any.
 	Branches []Branch
 	// Requires names the participants or actions without which an interactive transaction must not commit, as
 	// [ActiveTransaction.Require] does. Nil is no declaration; an empty slice declares that none is needed.
@@ -97,7 +97,7 @@ type Request struct {
 	Metadata map[string]string
 	// TraceParent is the W3C traceparent for the handlers; by default that of the joined or handled call.
 	TraceParent string
-	// Independent permits this transaction inside that of the context, whose rollback will not undo it.
+	// Independent permits nesting in the context's transaction, whose rollback will not undo it.
 	Independent bool
 }
 
@@ -136,7 +136,7 @@ type Outcome struct {
 	Name            string
 	State           State
 	Decision        Decision
-	Reason          string // of a Cancel
+	Reason          string // why the transaction was cancelled
 	RefusedBranchID string // the branch whose refusal has caused the Cancel, if any
 	FailedBranchID  string // the branch whose failure has caused the Cancel, if any
 	Branches        []BranchOutcome
@@ -148,7 +148,7 @@ type BranchOutcome struct {
 	Kind   Kind
 	Action string
 	State  BranchState
-	Reason string // of a refusal or a failure
+	Reason string // why the branch was refused or has failed
 
 	result json.RawMessage
 }
@@ -187,8 +187,8 @@ func (c *Client) Get(ctx context.Context, xid string) (*Outcome, error) {
 	return c.outcome(ctx, http.MethodGet, xid, "", nil)
 }
 
-// Attempt returns the xid for an operation that may be tried again after a Cancel: the first of key,
-// key~2, key~3 and so on that is not cancelled. So at most one attempt is confirmed.
+// Attempt returns the xid for an idempotency key whose operation may be retried after a Cancel: the
+// first of key, key~2, key~3 and so on that is not cancelled. So at most one attempt is confirmed.
 //
 // Before it returns the xid of a new attempt, it waits for the Cancels of the previous one, which
 // could otherwise undo the new attempt's work. If a Cancel is stuck, or the context ends first, it
@@ -280,10 +280,10 @@ func (c *Client) outcome(
 // protocolRevision makes a coordinator reject the requests that it could misunderstand.
 const protocolRevision = "1"
 
-// errStuck ends the repetitions of a request, because the settlement may need an operator.
+// errStuck ends the retries of a request, because the settlement may need an operator.
 var errStuck = errors.New("the transaction is decided, but stuck and not settled")
 
-// send repeats a request until its outcome is known. The body of a success has the field `field`.
+// send retries a request until its outcome is known. The body of a success has the field `field`.
 func (c *Client) send(
 	ctx context.Context, method, xid, path string, value any, field string,
 ) ([]byte, error) {
@@ -346,7 +346,8 @@ func sleep(ctx context.Context, duration time.Duration) bool {
 	}
 }
 
-var errCoordinatorURL = errors.New("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST")
+var errCoordinatorURL = errors.New("trypact: the coordinator's URL is invalid; " +
+	"set TRYPACT_URL or Client.URL to http(s)://HOST[:PORT]")
 
 func (c *Client) newRequest(method, path string, value any) (*http.Request, error) {
 	var body []byte
@@ -372,7 +373,7 @@ func (c *Client) newRequest(method, path string, value any) (*http.Request, erro
 	token := []byte(c.Token)
 	if c.Token == "" && c.TokenFile != "" {
 		if token, err = os.ReadFile(c.TokenFile); err != nil {
-			return nil, fmt.Errorf("trypact: TRYPACT_TOKEN_FILE: %w; allowed: a readable file", err)
+			return nil, fmt.Errorf("trypact: TRYPACT_TOKEN_FILE must name a readable file: %w", err)
 		}
 	}
 	if token = bytes.TrimSpace(token); len(token) > 0 {

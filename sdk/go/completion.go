@@ -11,7 +11,7 @@ import (
 
 // The errors of [Participant.Complete] for an operation that is not pending. Nothing was written.
 var (
-	// ErrCompletionTooEarly means that the handler has not committed yet. Repeat the completion later.
+	// ErrCompletionTooEarly means that the handler has not committed yet. Retry the completion later.
 	ErrCompletionTooEarly = errors.New("trypact: the operation is not pending yet")
 	// ErrAlreadyCompleted means that the operation already has its result or its refusal, or that
 	// an operator has skipped it.
@@ -28,7 +28,7 @@ var notPending = map[string]error{
 }
 
 var errNotUndone = errors.New("trypact: the Try stays pending, because its refusal would keep " +
-	"its writes: no Cancel follows a pivot or a step after it; allowed: an effect that undoes " +
+	"its writes: no Cancel follows a pivot or a step after it; pass an effect that undoes " +
 	"these writes, or that does nothing if there are none")
 
 // Complete ends a pending operation with a result or a [Refusal], and runs effect, unless it is

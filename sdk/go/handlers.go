@@ -81,7 +81,7 @@ func (c Call[P]) TryResult(into any) error {
 }
 
 // A Handler writes the effect of an operation in tx, and must neither commit nor roll back. After
-// an error its writes are rolled back and the call is repeated; [Refusal], [RetryLater] and
+// an error its writes are rolled back and the call is retried; [Refusal], [RetryLater] and
 // [ErrPending] are the errors with another meaning.
 type Handler[Tx, P any] func(ctx context.Context, tx Tx, call Call[P]) error
 
@@ -92,7 +92,7 @@ type TryHandler[Tx, P any] func(ctx context.Context, tx Tx, call Call[P]) (any, 
 // Refusal is the error of a handler that refuses its call. Refusing a Try cancels the transaction.
 type Refusal struct {
 	Reason string
-	Failed bool // the reason is a technical one
+	Failed bool // marks a technical failure instead of a business refusal
 }
 
 func (r *Refusal) Error() string { return "refused: " + r.Reason }
@@ -100,7 +100,7 @@ func (r *Refusal) Error() string { return "refused: " + r.Reason }
 // Refuse returns a [Refusal] with a business reason, which the initiator receives.
 func Refuse(reason string) error { return &Refusal{Reason: reason} }
 
-// RetryLater is the error of a handler that is to be called again after this time.
+// RetryLater is the error with which a handler requests a retry after this duration.
 type RetryLater time.Duration
 
 func (r RetryLater) Error() string { return "retry after " + time.Duration(r).String() }
@@ -150,7 +150,7 @@ func (p *Participant[Tx]) orRefusal(err error) error {
 func decodeCall[P any](raw Envelope) (Call[P], error) {
 	var payload P
 	if err := decode(raw.Payload, &payload); err != nil {
-		// A repetition would have the same payload, so this is a refusal.
+		// A retry would have the same payload, so this is a refusal.
 		return Call[P]{}, &Refusal{Reason: "invalid payload: " + err.Error(), Failed: true}
 	}
 	return Call[P]{

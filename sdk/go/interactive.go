@@ -171,7 +171,7 @@ func (t *ActiveTransaction) addTry(id string, branch Branch) error {
 		return errors.New("trypact: a message or notice has no Try; the initiator adds it with Send")
 	}
 	if failure := t.unsettled[id]; t.hasBranch(id) && (failure == nil || failure == errNoResult) {
-		// The coordinator would take an equal branch for a repetition, and run only the first.
+		// The coordinator would take an equal branch for a duplicate, and run only the first.
 		return fmt.Errorf("trypact: the branch %q exists; give each branch its own ID", id)
 	}
 	if !t.hasBranch(id) {
@@ -192,7 +192,7 @@ func (t *Transaction) Send(ctx context.Context, message Branch) error {
 	}
 	return t.whileOpen(func() error {
 		if t.hasBranch(delivery.ID) {
-			return fmt.Errorf("trypact: the branch %q exists", delivery.ID)
+			return fmt.Errorf("trypact: the branch %q exists; give each branch its own ID", delivery.ID)
 		}
 		if delivery.ID == "" {
 			delivery.ID = freeID(message.defaultID(), t.hasBranch)

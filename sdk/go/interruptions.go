@@ -14,7 +14,7 @@ import (
 // This package does not see the errors of a handler's statements, and their traces are ambiguous:
 // a violated constraint also aborts a transaction, and MariaDB reports NOWAIT as a lock timeout.
 // After such a trace the handler runs again. A run that is shorter than the limit for a lock has had
-// no lock timeout, so the repetition of a slower run gets an extended limit.
+// no lock timeout, so the retry of a slower run gets an extended limit.
 
 const (
 	// A violated constraint recurs in each run, whereas a deadlock rarely does.

@@ -8,8 +8,8 @@ import (
 	"errors"
 )
 
-// LocalTransactions runs work in a new local transaction, of which handlers receive a Tx. If work fails,
-// it rolls back and returns that error. Otherwise it commits, and returns the error of the commit.
+// LocalTransactions runs work in a new local transaction, which handlers receive as a Tx. If work
+// fails, it rolls back and returns that error. Otherwise it commits, and returns the commit's error.
 // On MySQL, its connection must have autocommit off, as with [SQLTransactions].
 type LocalTransactions[Tx any] func(ctx context.Context, call Envelope, work Work[Tx]) error
 

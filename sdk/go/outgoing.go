@@ -19,7 +19,7 @@ var (
 		"the initiator. For a call that needs no transaction, use trypact.Outside")
 	errUndeclared   = errors.New("before the first call, " + declarationRemedy)
 	errAfterSuccess = errors.New("the call of this WithCallID context has succeeded, " +
-		"and a further request would count as its repetition; give each call its own id and context")
+		"and a further request would count as its retry; give each call its own id and context")
 	errNoResponse = errors.New("it has no response")
 	errIncomplete = errors.New("it has no complete response")
 )
@@ -35,7 +35,7 @@ type OutgoingCall struct {
 	// The mutex of the transaction guards these fields.
 	name        string
 	isOptional  bool
-	rejection   error  // why a request was not sent; no repetition removes it
+	rejection   error  // why a request was not sent; no retry removes it
 	unsettled   error  // nil if the last request has a definite status
 	errorStatus string // the definite status of the last request, unless that is a success
 }
@@ -53,8 +53,8 @@ func BeginCall(ctx context.Context, name string) (*OutgoingCall, error) {
 		return nil, notSentError(name, errInHandler)
 	}
 	if id := current.callID; id != nil && (!isID(id.value) || strings.Contains(id.value, "/")) {
-		return nil, notSentError(name, fmt.Errorf("its id %q is invalid; allowed: visible ASCII "+
-			`characters without a slash, other than "." and ".."`, id.value))
+		return nil, notSentError(name, fmt.Errorf("its id must consist of visible ASCII characters "+
+			`without a slash, and must not be "." or "..", got %q`, id.value))
 	}
 	t := current.transaction
 	if t == nil {
@@ -122,7 +122,7 @@ func (t *ActiveTransaction) callFor(current scope) (*OutgoingCall, error) {
 		return nil, fmt.Errorf(
 			"the earlier call %s was numbered %q; choose another id", earlier.name, explicit.value)
 	}
-	// The service would take a second debit for a repetition, and add its branches only once.
+	// The service would take a second debit for a duplicate, and add its branches only once.
 	if explicit.isTaken && earlier.hasSucceeded() {
 		earlier.rejection = errAfterSuccess
 		return nil, errAfterSuccess
@@ -134,7 +134,7 @@ func (t *ActiveTransaction) callFor(current scope) (*OutgoingCall, error) {
 // WriteHeaders replaces the trypact headers of an HTTP request with those of the call, and adds a
 // missing traceparent. After an error, the request must not be sent.
 //
-// Writing the headers of a further request repeats the call, which then needs a new status.
+// Writing the headers of a further request retries the call, which then needs a new status.
 func (c *OutgoingCall) WriteHeaders(header http.Header) error {
 	return c.write(header, header.Set)
 }

@@ -68,14 +68,14 @@ func (r Request) context(ctx context.Context) (context.Context, error) {
 	return scope{isHandler: scopeOf(ctx).isHandler, traceParent: r.TraceParent}.bind(ctx), nil
 }
 
-// Outside returns a context whose calls are no part of the transaction, for routes that do not
+// Outside returns a context whose calls are not part of the transaction, for routes that do not
 // join. It also works in a handler. The calls keep the traceparent, and a rollback does not undo them.
 func Outside(ctx context.Context) context.Context {
 	return scope{traceParent: scopeOf(ctx).traceParent}.bind(ctx)
 }
 
 // Optional returns a context whose calls may fail in any way without preventing the commit, unless
-// they have left branches. A call that succeeds still needs its receipt. A repeated call is optional
+// they have left branches. A call that succeeds still needs its receipt. A retried call is optional
 // only if all its requests are.
 func Optional(ctx context.Context) context.Context {
 	current := scopeOf(ctx)
@@ -83,7 +83,7 @@ func Optional(ctx context.Context) context.Context {
 	return current.bind(ctx)
 }
 
-// WithCallID returns a context whose requests are one call and its repetitions, so that the called
+// WithCallID returns a context whose requests are one call and its retries, so that the called
 // service adds its branches only once. Do not use the context for a different request. After a
 // success, a further request with it fails, and prevents the commit.
 //
@@ -166,7 +166,7 @@ func (c *Client) transactionOf(request *http.Request) (*ActiveTransaction, error
 	for _, name := range callHeaders {
 		values := header.Values(name)
 		if len(values) > 1 || header.Get(name) != "" && !isID(values[0]) {
-			detail := fmt.Sprintf("the header %s is repeated or malformed; allowed: one value of "+
+			detail := fmt.Sprintf("the header %s must have exactly one value of "+
 				`visible ASCII characters, other than "." and ".."`, name)
 			return nil, &RequestRefusedError{Code: "INVALID_ARGUMENT", Detail: detail}
 		}

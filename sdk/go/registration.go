@@ -29,10 +29,10 @@ const (
 // instanceURL, such as "https://10.0.0.7:8443/trypact", at which p must be served.
 //
 // Register blocks, as [http.Server.Serve] does. When ctx ends, it deregisters and returns nil, so
-// that [http.Server.Shutdown] can follow and finish the running calls. It logs and repeats a
+// that [http.Server.Shutdown] can follow and finish the running calls. It logs and retries a
 // request that fails, and returns an error only at once, if it could never succeed.
 //
-// The coordinator and the token are those of p.Client.
+// Register takes the coordinator's URL and the token from p.Client.
 func (p *Participant[Tx]) Register(ctx context.Context, instanceURL string) error {
 	address, err := addressOf(instanceURL)
 	if err != nil {
@@ -45,7 +45,7 @@ func (p *Participant[Tx]) Register(ctx context.Context, instanceURL string) erro
 		return err
 	}
 	if p.hasBegunToRegister.Swap(true) {
-		return errors.New("trypact: Register was already called; allowed: once for each participant")
+		return errors.New("trypact: Register was already called; call it once for each participant")
 	}
 	processID := fmt.Sprintf("%d-%s", time.Now().UnixMilli(), randomHex(4))
 	var registrations []*registration
@@ -94,7 +94,7 @@ func addressOf(instanceURL string) (string, error) {
 	parts, err := url.Parse(instanceURL)
 	if err != nil || parts.Scheme != "http" && parts.Scheme != "https" || parts.User != nil ||
 		parts.RawQuery != "" || parts.Hostname() == "" || net.ParseIP(parts.Hostname()).IsUnspecified() {
-		return "", errors.New("trypact: the URL of the instance is invalid; allowed: " +
+		return "", errors.New("trypact: the URL of the instance is invalid; use " +
 			"https://HOST[:PORT]/trypact or http://..., with a host at which the coordinator " +
 			"reaches this process, and without a user or a query")
 	}
@@ -211,7 +211,7 @@ func (r *registration) fail(err error) {
 		failure = network.Err.Error() // without the local port, which differs in each attempt
 	}
 	if failure != r.lastFailure {
-		r.logger.Error("trypact: the registration has failed, and is repeated", "error", err)
+		r.logger.Error("trypact: the registration has failed, and will be retried", "error", err)
 	}
 	r.lastFailure = failure
 }

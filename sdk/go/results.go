@@ -10,13 +10,13 @@ import (
 const resultBytesMax = 64 << 10
 
 var errFalseResult = errors.New(
-	"the result is false, which is no success; to refuse, use trypact.Refuse(reason)")
+	"the result is false, which does not count as a success; to refuse, use trypact.Refuse(reason)")
 
 // resultTooLarge is the error of a result with this number of bytes.
 type resultTooLarge int
 
 func (size resultTooLarge) Error() string {
-	return fmt.Sprintf("the result is too large: it has %d bytes as JSON; allowed: at most %d",
+	return fmt.Sprintf("the result is too large: it has %d bytes as JSON, but may have at most %d",
 		int(size), resultBytesMax)
 }
 

@@ -17,8 +17,8 @@ var escapes = regexp.MustCompile(
 
 var (
 	errInvalidText = errors.New(
-		"trypact: a string is not valid UTF-8; allowed: whole characters, or a []byte for other data")
-	errHalfCharacter = errors.New("a string has half of a surrogate pair; allowed: whole characters")
+		"trypact: a string is not valid UTF-8; use whole characters, or a []byte for other data")
+	errHalfCharacter = errors.New("a string has half of a surrogate pair; send only whole characters")
 )
 
 // encode writes a payload or a result. It fails if encoding/json has replaced invalid bytes, which
@@ -59,7 +59,7 @@ func checkExported(t reflect.Type) error {
 			continue
 		case reflect.Struct:
 			if t.NumField() > 0 && !hasExportedField(t) {
-				return fmt.Errorf("trypact: %s would be empty in JSON; allowed: exported fields, "+
+				return fmt.Errorf("trypact: %s would be empty in JSON; give it exported fields, "+
 					"whose names begin with a capital letter", t)
 			}
 		}

@@ -24,7 +24,7 @@ var standardTransport = http.DefaultTransport
 // with its scheme, host and port whose path begins with its segments.
 //
 // A followed redirect belongs to the same call, and carries the transaction only until it leaves
-// the services. To repeat a call after an error, even in reading the body, use [WithCallID].
+// the services. To retry a call after an error, even in reading the body, use [WithCallID].
 func NewTransport(base http.RoundTripper, services ...string) (http.RoundTripper, error) {
 	if len(services) == 0 {
 		return nil, errors.New("trypact: NewTransport needs the base URL of at least one service")
@@ -39,7 +39,7 @@ func NewTransport(base http.RoundTripper, services ...string) (http.RoundTripper
 			address.User != nil || strings.ContainsAny(service, "?#*") {
 			// The URL is not shown, because it may contain a password.
 			return nil, fmt.Errorf("trypact: service %d of NewTransport is invalid; "+
-				"allowed: http(s)://HOST[:PORT][/PATH]", index+1)
+				"use a base URL of the form http(s)://HOST[:PORT][/PATH]", index+1)
 		}
 		transport.services = append(transport.services, normalize(address))
 	}

@@ -115,7 +115,7 @@ func (b Branch) toWire() (branch wireBranch, err error) {
 // usually a number without its unit, which Go reads as nanoseconds.
 func milliseconds(field string, duration time.Duration) (int64, error) {
 	if duration != 0 && duration < time.Millisecond {
-		return 0, fmt.Errorf("trypact: %s is %s; allowed: at least 1ms, as in 10 * time.Second",
+		return 0, fmt.Errorf("trypact: %s must be at least 1ms, got %s; give it a unit, as in 10 * time.Second",
 			field, duration)
 	}
 	return duration.Milliseconds(), nil

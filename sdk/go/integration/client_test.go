@@ -154,7 +154,7 @@ func TestAttemptRefusesAnInvalidKey(t *testing.T) {
 	}
 }
 
-func TestClientRepeatsWithItsGeneratedXid(t *testing.T) {
+func TestClientRetriesWithItsGeneratedXid(t *testing.T) {
 	b := serveBank(t)
 	client := behindProxy(t, disconnect, respond(200, "text/html", "<html>"),
 		respond(200, "application/json", "{}"),
@@ -228,7 +228,7 @@ func (cancel cancelAfterRejection) RoundTrip(r *http.Request) (*http.Response, e
 	return response, err
 }
 
-func TestInteractiveTransactionRejectsARepeatedIDAndRollsBack(t *testing.T) {
+func TestInteractiveTransactionRejectsADuplicateIDAndRollsBack(t *testing.T) {
 	b := serveBank(t)
 	order := trypact.Request{Xid: b.xid, Name: "pay", Requires: []string{}}
 	debitTwice := func(ctx context.Context, tx *trypact.Transaction) error {
@@ -341,7 +341,7 @@ func TestResultThatIsTooLargeFailsItsBranchWithItsSize(t *testing.T) {
 	}
 	_, err := trypact.NewClient().Execute(background, b.request())
 	expectCancelled(t, err, "TRANSACTION_FAILED")
-	expectMessage(t, err, "it has 65537 bytes as JSON; allowed: at most 65536")
+	expectMessage(t, err, "it has 65537 bytes as JSON, but may have at most 65536")
 	if tries.Load() != 1 {
 		t.Fatal(tries.Load(), "attempts")
 	}
@@ -366,7 +366,7 @@ func TestClientSendsDurationsAndRejectsThoseWithoutAUnit(t *testing.T) {
 	must(0, execute(time.Second, time.Minute, time.Hour))
 	expectValues(t, []string{string(sent)}, `{"name":"order","branches":[{"action":"mail.send",`+
 		`"kind":"notice","on":"any","delay_ms":60000,"retry_for_ms":3600000}],"timeout_ms":1000}`)
-	expectMessage(t, execute(10_000, 0, 0), "Timeout is 10µs")
-	expectMessage(t, execute(0, 10_000, 0), "Delay is 10µs")
-	expectMessage(t, execute(0, 0, -time.Second), "RetryFor is -1s")
+	expectMessage(t, execute(10_000, 0, 0), "Timeout must be at least 1ms, got 10µs")
+	expectMessage(t, execute(0, 10_000, 0), "Delay must be at least 1ms, got 10µs")
+	expectMessage(t, execute(0, 0, -time.Second), "RetryFor must be at least 1ms, got -1s")
 }

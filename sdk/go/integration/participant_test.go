@@ -248,7 +248,7 @@ func TestTryWhoseResultIsFalseFailsWithoutAnEffect(t *testing.T) {
 	}
 	for _, key.Operation = range []trypact.Operation{"confirm", "cancel", "deliver"} {
 		err := b.Complete(context.Background(), key, false, nil)
-		if !strings.Contains(fmt.Sprint(err), "is no success") {
+		if !strings.Contains(fmt.Sprint(err), "does not count as a success") {
 			t.Error("false has completed", key.Operation, err)
 		}
 	}
@@ -282,7 +282,7 @@ func TestResultWithoutExportedFieldsFailsItsTry(t *testing.T) {
 		b.expect(b.debit("try"), `500 {"error": "handler_failed"`)
 		b.expectEffects("")
 	}
-	if log := fmt.Sprint(&b.log); !strings.Contains(log, "allowed: exported fields") {
+	if log := fmt.Sprint(&b.log); !strings.Contains(log, "give it exported fields") {
 		t.Error("the remedy is missing:", log)
 	}
 	// A time has no exported field either, but it encodes itself.

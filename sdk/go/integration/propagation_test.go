@@ -275,7 +275,7 @@ func TestContextWithCallIDRejectsARequestAfterASuccess(t *testing.T) {
 func TestBeginCallRejectsAnInvalidID(t *testing.T) {
 	for _, id := range []string{"", "a/b", "a b", "é", "a\n", ".."} {
 		_, err := trypact.BeginCall(trypact.WithCallID(background, id), "Debit")
-		expectMessage(t, err, "allowed: visible ASCII")
+		expectMessage(t, err, "must consist of visible ASCII")
 	}
 }
 

@@ -461,7 +461,7 @@ async def test_oversized_result_fails_a_try_but_does_not_block_a_step_after_the_
     library: Participants, client: trypact.Client
 ) -> None:
     oversized = {"value": "x" * RESULT_BYTES_MAX, "table": "unused"}
-    with pytest.raises(trypact.TransactionFailed, match=r"65538 bytes.*; allowed: at most 65536"):
+    with pytest.raises(trypact.TransactionFailed, match=r"65538 bytes.* at most 65536"):
         await run(client, tcc("library.store_result", oversized))
     if library.column == GRPC:
         return
