@@ -69,7 +69,7 @@ export class Actions<C> {
     }
     if (!NAME.test(name)) {
       throw new TypeError(
-        `trypact: the action name ${name} is invalid; allowed: PARTICIPANT.VERB, each of ` +
+        `trypact: the action name ${name} is invalid; use PARTICIPANT.VERB, where both consist of ` +
           "lower-case letters, digits and underscores",
       );
     }
@@ -122,7 +122,7 @@ export class Actions<C> {
     const declared = verbs.get(verb) ?? { verb, kinds: [] };
     declared.call_timeout_ms ??= callTimeoutMs;
     if (callTimeoutMs !== undefined && callTimeoutMs !== declared.call_timeout_ms) {
-      throw new TypeError(`trypact: the kinds of ${name} differ in callTimeoutMs; allowed: one`);
+      throw new TypeError(`trypact: all kinds of ${name} must have the same callTimeoutMs`);
     }
     declared.kinds.push(kind);
     if (topics) declared.topics = [...topics];
@@ -158,6 +158,6 @@ function checkAction(name: string, operations: Operation[], action: AnyAction<an
   }
   checkDuration("callTimeoutMs", action.callTimeoutMs);
   if (action.topics !== undefined && !Array.isArray(action.topics)) {
-    throw new TypeError(`trypact: the topics of ${name} are no array; allowed: ["order.paid"]`);
+    throw new TypeError(`trypact: the topics of ${name} must be an array, as in ["order.paid"]`);
   }
 }

@@ -72,7 +72,7 @@ export function valueOf(result: unknown): unknown {
 export function rejectFalse(result: unknown, remedy: string): void {
   const value = valueOf(result);
   if (value === false || (value as { ok?: unknown } | null)?.ok === false) {
-    throw new TypeError(`the result is false, which is no success; ${remedy}`);
+    throw new TypeError(`the result is false, which is not a success; ${remedy}`);
   }
 }
 
@@ -80,6 +80,8 @@ export function rejectFalse(result: unknown, remedy: string): void {
 export function checkResultSize(json: string): void {
   const bytes = Buffer.byteLength(json);
   if (bytes > RESULT_BYTES_MAX) {
-    throw new ResultTooLarge(`the result has ${bytes} bytes; allowed: at most ${RESULT_BYTES_MAX}`);
+    throw new ResultTooLarge(
+      `the result has ${bytes} bytes, but may have at most ${RESULT_BYTES_MAX}`,
+    );
   }
 }

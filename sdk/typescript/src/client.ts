@@ -47,7 +47,7 @@ const coordinators = new WeakMap<Client, Coordinator>();
 /** Returns the connection of a client, for the requests of a Participant. @internal */
 export function coordinatorOf(client: Client): Coordinator {
   const coordinator = coordinators.get(client);
-  if (!coordinator) throw new TypeError("trypact: the option client is invalid; allowed: a Client");
+  if (!coordinator) throw new TypeError("trypact: the option client must be a Client");
   return coordinator;
 }
 

@@ -103,13 +103,15 @@ export class Coordinator {
     const { url = process.env.TRYPACT_URL, token, tls } = options;
     this.url = (url || "http://127.0.0.1:7080").replace(/\/$/, "");
     if (!/^https?:\/\/[^@/]+(\/|$)/.test(this.url)) {
-      throw new TypeError("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST");
+      throw new TypeError("trypact: the coordinator's URL must have the form http(s)://HOST");
     }
     this.#token = token ?? process.env.TRYPACT_TOKEN ?? "";
     this.#tokenFile = token === undefined ? process.env.TRYPACT_TOKEN_FILE : undefined;
     this.#protocol = this.url.startsWith("https:") ? https : http;
     if (tls && this.#protocol === http) {
-      throw new TypeError("trypact: the option tls has no effect; allowed: an https URL with it");
+      throw new TypeError(
+        "trypact: the option tls needs an https URL; change the URL or remove tls",
+      );
     }
     const connections = { keepAlive: true, timeout: IDLE_CONNECTION_MS, maxSockets: Infinity };
     this.#agent = new this.#protocol.Agent({ ...tls, ...connections, lookup: patientLookup() });
@@ -209,7 +211,7 @@ export class Coordinator {
     try {
       return readFileSync(this.#tokenFile, "utf8");
     } catch (cause) {
-      throw new TokenUnreadable(`trypact: TRYPACT_TOKEN_FILE: ${cause}; allowed: a readable file`);
+      throw new TokenUnreadable(`trypact: TRYPACT_TOKEN_FILE must name a readable file: ${cause}`);
     }
   }
 }

@@ -32,7 +32,9 @@ export class Databases<C> {
   has(name: string | undefined): boolean {
     const isKnown = this.#byName.has(name);
     if (isKnown && name !== undefined && !isName(name)) {
-      throw new TypeError(`trypact: the database name ${name} is no string that matches ${NAME}`);
+      throw new TypeError(
+        `trypact: a database name must be a string matching ${NAME}, got ${name}`,
+      );
     }
     return isKnown;
   }

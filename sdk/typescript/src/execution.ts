@@ -20,7 +20,7 @@ const RETRY_INSTEAD = "to be called again, throw new RetryLater({ delayMs })";
 const STAYS_PENDING = "the operation stays pending; to refuse, pass new Refuse(reason)";
 const NOT_UNDONE =
   "trypact: the Try stays pending, because its refusal would keep its writes: no Cancel follows " +
-  "a pivot or a step after it; allowed: an effect that undoes these writes, or that does nothing " +
+  "a pivot or a step after it; pass an effect that undoes these writes, or that does nothing " +
   "if there are none";
 
 /** The errors for the results of `trypact_finish` that have written nothing. */

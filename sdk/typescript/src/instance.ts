@@ -193,13 +193,13 @@ export class Registration {
 export function checkInstance(server: Server, url: string): void {
   if (typeof server?.listening !== "boolean") {
     throw new TypeError(
-      "trypact: register needs a server of Node; allowed: the result of createServer or of " +
+      "trypact: register needs a server of Node; pass the result of createServer or of " +
         "Express's app.listen, Fastify's app.server, or NestJS's app.getHttpServer()",
     );
   }
   if (!isInstanceUrl(url)) {
     throw new TypeError(
-      "trypact: the instance's URL is invalid; allowed: http(s)://HOST[:PORT]/trypact, with a " +
+      "trypact: the instance's URL is invalid; use http(s)://HOST[:PORT]/trypact, with a " +
         "host at which the coordinator reaches this process, and without a user or a query",
     );
   }

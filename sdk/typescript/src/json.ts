@@ -100,17 +100,17 @@ function rejectAltered(value: unknown, converted: unknown, key: string, allowsDa
     throw new TypeError(`${converted} is not a JSON number`);
   }
   if (converted instanceof Map || converted instanceof Set) {
-    throw new TypeError(`${key} would be empty in JSON; allowed: an object or an array`);
+    throw new TypeError(`${key} would be empty in JSON; use an object or an array`);
   }
   if (converted instanceof Promise) {
-    throw new TypeError(`${key} is a Promise, which is empty in JSON; allowed: its awaited value`);
+    throw new TypeError(`${key} is a Promise, which is empty in JSON; use its awaited value`);
   }
   if (value instanceof Uint8Array) {
-    throw new TypeError(`${key} has bytes, which JSON lacks; allowed: a string such as base64`);
+    throw new TypeError(`${key} has bytes, which JSON lacks; use a string such as base64`);
   }
   if (value instanceof Date && !allowsDates) {
     throw new TypeError(
-      `${key} is a Date, which a Confirm or Cancel would receive as a string in UTC; allowed: ` +
+      `${key} is a Date, which a Confirm or Cancel would receive as a string in UTC; use ` +
         "the column as text, or toISOString() with `new Date` where the result is read",
     );
   }

@@ -6,14 +6,14 @@ const printedWarnings = new Set<string>();
 /** Throws a TypeError unless `options` is an object that has only allowed fields. */
 export function checkOptions(place: string, options: unknown, allowed: readonly string[]): void {
   if (typeof options !== "object" || options === null || options instanceof AbortSignal) {
-    throw new TypeError(`trypact: ${place} needs an object; allowed: { ${allowed.join(", ")} }`);
+    throw new TypeError(`trypact: ${place} needs an object of the form { ${allowed.join(", ")} }`);
   }
   // An old option could also be inherited, or be the getter of a class.
   const names = [...Object.keys(options), ...OLD_OPTIONS.filter((name) => name in options)];
   const unknown = names.find((name) => !allowed.includes(name));
   if (unknown === undefined) return;
   const similar = similarOption(unknown, allowed);
-  const remedy = similar ? `use ${similar}` : `allowed: ${allowed.join(", ")}`;
+  const remedy = similar ? `use ${similar}` : `it accepts ${allowed.join(", ")}`;
   throw new TypeError(`trypact: ${place} has no option ${unknown}; ${remedy}`);
 }
 
@@ -31,14 +31,15 @@ export function warnOfSpelling(place: string, fields: object, allowed: readonly 
 /** Throws a TypeError unless a value is missing or a whole number of milliseconds. */
 export function checkDuration(name: string, value: unknown): void {
   if (value === undefined || (Number.isSafeInteger(value) && (value as number) >= 0)) return;
-  throw new TypeError(`trypact: ${name} is ${value}; allowed: a whole number of milliseconds`);
+  throw new TypeError(`trypact: ${name} must be a whole number of milliseconds, got ${value}`);
 }
 
 /** Throws a TypeError unless a value is an array of strings. The coordinator checks the names. */
 export function checkParticipants(place: string, value: unknown): void {
   if (Array.isArray(value) && value.every((name) => typeof name === "string")) return;
   throw new TypeError(
-    `trypact: ${place} needs names of participants or actions; allowed: requires: ["a", "b"] or tx.require("a", "b")`,
+    `trypact: ${place} needs names of participants or actions, as in requires: ["a", "b"] ` +
+      'or tx.require("a", "b")',
   );
 }
 

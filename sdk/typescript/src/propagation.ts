@@ -67,7 +67,7 @@ export function beginCall(name: string, options: CallOptions = {}): OutgoingCall
   if (id !== undefined && (!isId(id) || id.includes("/"))) {
     throw notSentError(
       name,
-      `its id ${JSON.stringify(id)} is invalid; allowed: a string of visible ASCII ` +
+      `its id ${JSON.stringify(id)} must be a string of visible ASCII ` +
         'characters without a slash, other than "." and ".."',
     );
   }
@@ -189,7 +189,7 @@ export function incomingCallOf(request: IncomingRequest): IncomingCall {
     const value = read(name);
     if (value !== undefined && !isId(value)) {
       const detail =
-        `the header ${name} is repeated or malformed; allowed: one value of visible ASCII ` +
+        `the header ${name} is repeated or malformed; send one value of visible ASCII ` +
         'characters, other than "." and ".."';
       throw new RequestRefused("", 0, "INVALID_ARGUMENT", detail);
     }

@@ -35,7 +35,7 @@ export async function followRedirects(
     if (redirects === REDIRECTS_MAX) throw failure(`it follows ${REDIRECTS_MAX} others`);
     // `Headers` decodes the bytes as Latin-1, but servers send UTF-8.
     const target = new URL(Buffer.from(location, "latin1").toString(), url);
-    if (!/^https?:$/.test(target.protocol)) throw failure("its location is no HTTP URL");
+    if (!/^https?:$/.test(target.protocol)) throw failure("its location is not an HTTP URL");
     headers = new Headers(headers);
     if (becomesGet(response.status, method.toUpperCase())) {
       method = "GET";

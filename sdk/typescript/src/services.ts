@@ -15,7 +15,7 @@ export class Services {
       if (url) return normalize(url);
       // The URL is not shown, because it may contain a password.
       throw new TypeError(
-        `trypact: service ${index + 1} of propagating is invalid; allowed: http(s)://HOST[:PORT][/PATH]`,
+        `trypact: service ${index + 1} of propagating is invalid; use http(s)://HOST[:PORT][/PATH]`,
       );
     });
   }

@@ -212,7 +212,7 @@ for (const dialect of DIALECTS) {
     const largest = "é".repeat(32_767);
     bank.finishTry = async () => new Reserved(`${largest}x`, new Date("2100-01-01Z"));
     const response = await bank.fetch(signed(bank.body("try")));
-    const refused = "RESULT_TOO_LARGE: the result has 65537 bytes; allowed: at most 65536";
+    const refused = "RESULT_TOO_LARGE: the result has 65537 bytes, but may have at most 65536";
     assert.deepEqual(
       [await response.json(), await bank.effects()],
       [{ refused, failed: true }, []],
@@ -308,8 +308,8 @@ test("Try fails without an effect when its Cancel would receive another result",
   for (const result of [rows[0], ...emptied, Buffer.from("a")]) {
     bank.finishTry = async () => result;
     assert.deepEqual([await bank.call("try"), await bank.effects()], [FAILED, []]);
-    assert.match(String(bank.log.pop()), /; allowed: /);
-    await assert.rejects(bank.participant.complete(key, result), /; allowed: /);
+    assert.match(String(bank.log.pop()), /; use /);
+    await assert.rejects(bank.participant.complete(key, result), /; use /);
   }
   assert.equal(stringify([new Date(0)]), '["1970-01-01T00:00:00.000Z"]');
   assert.throws(() => stringify({ at: new Date("soon") }), /at is an invalid Date/);

@@ -223,7 +223,7 @@ test("explicit id repeats a call, but not a numbered one", async (t) => {
 
 test("beginCall rejects an invalid id", () => {
   for (const id of ["", "a/b", "a b", "é", "a\n", ".."]) {
-    assert.throws(() => beginCall("POST /", { id }), /allowed: a string of visible ASCII/);
+    assert.throws(() => beginCall("POST /", { id }), /must be a string of visible ASCII/);
   }
 });
 
