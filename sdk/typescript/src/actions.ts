@@ -8,7 +8,7 @@ import { type Kind, participantOf } from "./transaction.js";
 
 /**
  * Writes the effect of an operation with `db`, and must neither commit nor roll back.
- * If it throws, its writes are rolled back and the call is repeated. The result of a Try is any
+ * If it throws, its writes are rolled back and the call is retried. The result of a Try is any
  * JSON value of at most 64 KiB. No handler may return `false` or `{ ok: false }`; throw a Refuse
  * or RetryLater instead.
  */
@@ -22,6 +22,7 @@ export type Action<C, P, O extends Operation> = Record<O, Handler<C, P>> & {
   callTimeoutMs?: number;
 };
 
+/** The handler of an action that receives messages or notices, and its options. */
 export type MessageAction<C, P> = Action<C, P, "deliver"> & {
   /** The topics whose messages the action receives. Only `register` sends them. */
   topics?: readonly string[];
@@ -140,7 +141,7 @@ export async function parsed<T extends ArrivedCall>(route: Route<any>, call: T):
     return forApplication({ ...call, payload });
   } catch (error) {
     if (error instanceof Refuse) throw error;
-    // A repetition would have the same payload, so this is a refusal.
+    // A retry would have the same payload, so this is a refusal.
     throw new Refuse(`invalid payload: ${(error as Error)?.message ?? error}`, true);
   }
 }

@@ -4,9 +4,12 @@ import { checkDuration, checkOptions } from "./options.js";
 
 const RESULT_BYTES_MAX = 64 * 1024;
 
-/** Thrown to refuse a call. Refusing a Try cancels the transaction. */
+/** Thrown by a handler to refuse a call and roll back. A refused Try cancels the transaction. */
 export class Refuse extends Error {
-  /** @param failed the reason is a technical one */
+  /**
+   * @param reason - the text that the initiator receives, such as "SOLD_OUT"
+   * @param failed - marks a technical failure, which the initiator sees as TRANSACTION_FAILED
+   */
   constructor(
     readonly reason: string,
     readonly failed = false,
@@ -15,7 +18,7 @@ export class Refuse extends Error {
   }
 }
 
-/** Thrown to be called again after a delay, by default of one second. */
+/** Thrown by a handler to roll back and be retried after `delayMs`, by default one second. */
 export class RetryLater extends Error {
   readonly delayMs: number;
 
@@ -32,7 +35,10 @@ export class RetryLater extends Error {
 /** Returned to commit the handler's writes, and leave the operation to `complete`. */
 export const PENDING = Symbol("PENDING");
 
-/** The result of a tcc Try with a temporary reservation. The coordinator decides before it expires. */
+/**
+ * Returned by a tcc Try whose reservation expires. The coordinator decides before `expiresAt`, but
+ * the Confirm or Cancel may arrive later, so keep the reservation until it arrives.
+ */
 export class Reserved {
   constructor(
     readonly result: unknown,
@@ -45,12 +51,12 @@ export class ResultTooLarge extends Error {
   override readonly name = "ResultTooLarge";
 }
 
-/** The handler has not committed its PENDING yet. Repeat the completion later. */
+/** The handler has not committed its PENDING yet. Retry the completion later. */
 export class CompletionTooEarly extends Error {
   override message = "trypact: the operation is not pending yet";
 }
 
-/** The operation has ended, so its completion must not be repeated. Nothing was written. */
+/** The operation has ended, so its completion must not be retried. Nothing was written. */
 export class NotPending extends Error {}
 
 /** The operation already has its result or its refusal, or an operator has skipped it. */

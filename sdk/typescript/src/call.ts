@@ -4,6 +4,7 @@ import { parse, stringify } from "./json.js";
 import { rejectOldNames } from "./options.js";
 import { type Kind, participantOf } from "./transaction.js";
 
+/** The phase of a branch for which the coordinator calls a handler. */
 export type Operation = "try" | "confirm" | "cancel" | "deliver";
 
 /** Identifies an operation. Store it to complete a pending operation. */
@@ -21,14 +22,17 @@ export interface Call<P> extends Key {
   kind: Kind;
   /** 1 for the first call of this operation. */
   attempt: number;
-  /** How long the coordinator waits for the answer before it repeats the call. */
+  /** How long the coordinator waits for the answer before it retries the call. */
   timeoutMs: number;
   /** For a Deliver, the decision of the transaction. */
   decision: "confirm" | "cancel" | null;
   /** The name of the token that started the transaction. */
   initiator: string;
+  /** The initiator's option `metadata`, such as the tenant. */
   metadata: Record<string, string>;
+  /** The W3C trace context of the call. */
   traceparent: string | undefined;
+  /** The branch's payload, as the action's `parse` has returned it. */
   payload: P;
   /** In a Confirm or Cancel, returns the result of the branch's Try, which `parse` checks. */
   tryResult<R = unknown>(parse?: (result: any) => R): Promise<R>;
@@ -47,14 +51,16 @@ export interface Call<P> extends Key {
   afterTransaction(callback: () => unknown): void;
 }
 
-/** A call before its local transaction has begun. */
+/** A call before its local transaction has begun, as the option `database` receives it. */
 export type ArrivedCall<P = unknown> = Omit<Call<P>, "tryResult" | "afterTransaction">;
 
 /**
- * The call for which a transaction is opened, or the key that was passed to `complete`. A request
- * that reads or cleans the fence, or skips a branch, has the operation "inspect", and a
- * `participant` instead of a branch. Its transaction may write, so it must not be read-only or
- * run on a replica.
+ * A call without its payload, for which {@link LocalTransactions.run} opens a transaction. For a
+ * completion, it is the key that was passed to `complete`.
+ *
+ * A request that reads or cleans the fence, or skips a branch, has the operation "inspect", and a
+ * `participant` instead of a branch. Its transaction may write, so it must not be read-only or run
+ * on a replica.
  */
 export interface Envelope {
   operation: Operation | "inspect";

@@ -9,14 +9,15 @@ import { incomingCallOf, type IncomingRequest } from "./propagation.js";
 import { scope } from "./run.js";
 import { type Branch, decodeOutcome, encodeBranches, type Outcome } from "./transaction.js";
 
+/** The options of a new transaction. */
 export interface TransactionOptions extends RequestOptions {
-  /** The idempotency key; generated if missing. */
+  /** The transaction's id, which is its idempotency key; by default a random UUID. */
   xid?: string;
   /** The transaction is cancelled unless it is decided within this time. */
   timeoutMs?: number;
-  /** For operators, who can search by them. */
+  /** Labels by which operators can search for the transaction. */
   labels?: Record<string, string>;
-  /** For the participants, which read `call.metadata`. */
+  /** Values that each handler receives in {@link Call.metadata}, such as the tenant. */
   metadata?: Record<string, string>;
   /** The W3C traceparent for the participants; by default that of the joined or handled call. */
   traceparent?: string;
@@ -24,6 +25,7 @@ export interface TransactionOptions extends RequestOptions {
   independent?: boolean;
 }
 
+/** The options of {@link Client.run} and {@link Client.begin}. */
 export interface InteractiveOptions extends TransactionOptions {
   /**
    * The participants or actions that the transaction needs, as for `tx.require`. A block
@@ -52,8 +54,19 @@ export function coordinatorOf(client: Client): Coordinator {
 }
 
 /**
- * Starts transactions. Its methods repeat their request until the outcome is known or their signal
- * aborts. A failed request throws TransactionCancelled, RequestRefused or OutcomeUnknown.
+ * Starts and joins transactions. Share one client in the process, because it keeps its connections.
+ *
+ * Each method retries its request until the outcome is known or its signal aborts. A failed request
+ * throws {@link TransactionCancelled}, {@link RequestRefused} or {@link OutcomeUnknown}, and an
+ * unknown option throws a `TypeError`.
+ *
+ * @example
+ * ```ts
+ * const client = new Client();
+ * const xid = await client.attempt(`order-${key}`);
+ * const branches = [{ action: "seats.book", payload: { show: "hamlet", count: 2 } }];
+ * const outcome = await client.execute("order", branches, { xid });
+ * ```
  */
 export class Client {
   readonly #coordinator: Coordinator;
@@ -63,7 +76,16 @@ export class Client {
     coordinators.set(this, this.#coordinator);
   }
 
-  /** Runs a one-shot transaction, and returns it when it is confirmed. */
+  /**
+   * Runs the branches as one transaction. A duplicate request with the same xid and branches has no
+   * second effect.
+   *
+   * @param name - the kind of transaction, such as "order", for operators and metrics
+   * @returns the outcome with the result of each Try, when the transaction is confirmed and settled
+   * @throws {@link TransactionCancelled} if the transaction is cancelled
+   * @throws {@link RequestRefused} if this request was rejected
+   * @throws {@link OutcomeUnknown} if the transaction may be confirmed; retry with the same xid
+   */
   async execute(
     name: string,
     branches: readonly Branch[],
@@ -78,17 +100,26 @@ export class Client {
   }
 
   /**
-   * Runs a block in an interactive transaction, which a `propagating` fetch passes on. It commits
-   * if the block returns, and rolls back if the block throws. The block's value is returned only if
-   * the transaction is confirmed. The commit throws PARTICIPANT_MISSING if a required participant
-   * has no branch, and CALL_NOT_JOINED if a call has failed or its service has not joined.
+   * Runs a block in an interactive transaction, which a {@link propagating} fetch passes on. It
+   * commits if the block returns. If the block throws, it rolls back and rethrows the error.
+   *
+   * @returns the block's value, when the transaction is confirmed
+   * @throws {@link TransactionCancelled} if the transaction is cancelled
+   * @throws {@link RequestRefused} if a request was rejected: with PARTICIPANT_MISSING if a
+   *   required participant has no branch, and with CALL_NOT_JOINED if a call has failed or has no
+   *   receipt
+   * @throws {@link OutcomeUnknown} if the transaction may be confirmed; retry with the same xid
    */
   async run<R>(name: string, options: InteractiveOptions, block: (tx: Transaction) => Promise<R>) {
     const transaction = await this.begin(name, options);
     return transaction.run(block, { signal: options.signal });
   }
 
-  /** Starts an interactive transaction, which is cancelled unless it is committed in time. */
+  /**
+   * Starts an interactive transaction, which is cancelled unless {@link Transaction.commit} is
+   * called in time. Unlike {@link Client.run}, it does not propagate the transaction to other
+   * services.
+   */
   async begin(name: string, options: InteractiveOptions = {}): Promise<Transaction> {
     checkOptions("a transaction", options, [...TRANSACTION_OPTIONS, "requires"]);
     const { requires } = options;
@@ -101,13 +132,15 @@ export class Client {
   }
 
   /**
-   * Runs a block in the transaction of an incoming request. It throws NO_TRANSACTION if the request
-   * carries none, and INVALID_ARGUMENT if its headers are malformed.
+   * Runs a block in the transaction of an incoming request.
    *
    * If the block succeeds, the coordinator stores a receipt, without which the caller cannot commit.
    * So respond only after this method has returned. The block fails if it throws, returns an `Error`
    * or a `Response` with a status of 400 or above, or sets such a status in Express. This cancels
    * the transaction if the block has added to it, even if the caller ignores the response.
+   *
+   * @throws {@link RequestRefused} with NO_TRANSACTION if the request carries no transaction, and
+   *   with INVALID_ARGUMENT if its headers are malformed
    */
   async join<R>(request: IncomingRequest, block: (tx: ActiveTransaction) => Promise<R>) {
     const call = incomingCallOf(request);
@@ -131,19 +164,26 @@ export class Client {
     return new JoinedCall(call, this.#sender(call.xid)).run<R>(checkedBlock, statusOf);
   }
 
-  /** Returns the state of a transaction. */
+  /**
+   * Returns the current state of a transaction without waiting, even if it is cancelled.
+   *
+   * @throws {@link RequestRefused} with UNKNOWN_TRANSACTION if the coordinator has no such xid
+   */
   async get(xid: string, options: RequestOptions = {}): Promise<Outcome> {
     const signal = signalOf("get", options);
     return decodeOutcome(await this.#coordinator.send("GET", [xid], undefined, { signal }));
   }
 
   /**
-   * Returns the xid for an operation that may be tried again after a Cancel: the first of `key`,
-   * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
+   * Returns the xid for an idempotency key: the first of `key`, `key~2`, `key~3` and so on that is
+   * not cancelled. So a user can try again after a Cancel, and at most one attempt is confirmed.
    *
-   * Before it returns the xid of a new attempt, it waits for the Cancels of the previous one, which
-   * could otherwise undo the new attempt's work. If a Cancel is stuck, or the signal aborts first,
-   * it throws PARTICIPANT_UNAVAILABLE with the previous xid. Retry later.
+   * Before it returns the xid of a new attempt, it waits for the Cancels of the previous attempt,
+   * which could otherwise undo the new attempt's work.
+   *
+   * @throws {@link RequestRefused} with INVALID_ARGUMENT if the key is empty or ends in `~NUMBER`
+   * @throws {@link RequestRefused} with PARTICIPANT_UNAVAILABLE and the previous xid if a Cancel is
+   *   stuck, or if the signal aborts during that wait; retry later
    */
   async attempt(key: string, options: RequestOptions = {}): Promise<string> {
     checkOptions("attempt", options, ["signal"]);

@@ -27,20 +27,22 @@ const ATTEMPT_TIMEOUT_MS = 35_000;
 const IDLE_CONNECTION_MS = 4000;
 const LOOKUP_PATIENCE_MS = 500;
 
+/** The address of the coordinator, and the credentials of a {@link Client}. */
 export interface ClientOptions {
-  /** By default TRYPACT_URL, or else the address of `trypact dev`. */
+  /** The coordinator's HTTP address; by default TRYPACT_URL, or else that of `trypact dev`. */
   url?: string;
   /**
-   * By default the content of the file TRYPACT_TOKEN_FILE, or else TRYPACT_TOKEN. The file is read
-   * for each request, so that it can be replaced.
+   * The bearer token; by default the content of the file TRYPACT_TOKEN_FILE, or else TRYPACT_TOKEN.
+   * The file is read for each request, so that the token can be rotated.
    */
   token?: string;
   /** For an https URL, Node's options such as `ca`, or `cert` and `key` of a client certificate. */
   tls?: SecureContextOptions;
 }
 
+/** The options of each request to the coordinator. */
 export interface RequestOptions {
-  /** Ends the repetitions; by default after one minute. */
+  /** Stops the retries, by default after one minute. The transaction continues. */
   signal?: AbortSignal;
 }
 
@@ -123,12 +125,12 @@ export class Coordinator {
     const token = this.#readToken().trim();
     if (token) headers.authorization = `Bearer ${token}`;
     if (traceparent) headers.traceparent = traceparent;
-    // An attempt would take this error for a failed connection, and would be repeated.
+    // An attempt would take this error for a failed connection, and would be retried.
     for (const [name, value] of Object.entries(headers)) http.validateHeaderValue(name, value);
     return headers;
   }
 
-  /** Repeats a request about a transaction until its outcome is known, and returns its body. */
+  /** Retries a request about a transaction until its outcome is known, and returns its body. */
   async send<T = WireOutcome>(
     method: string,
     path: Path,
@@ -143,7 +145,7 @@ export class Coordinator {
       headers: this.headers(options.traceparent),
       body: value === undefined ? undefined : stringify(value),
     };
-    return this.#repeat(path[0], request, field, signal);
+    return this.#retry(path[0], request, field, signal);
   }
 
   /** Sends a request once, and follows no redirect. It never rejects. */
@@ -164,7 +166,7 @@ export class Coordinator {
     }
   }
 
-  async #repeat(xid: string, request: Request, field: string, signal: AbortSignal) {
+  async #retry(xid: string, request: Request, field: string, signal: AbortSignal) {
     const unknown = (cause: unknown) => new OutcomeUnknown(xid, this.url, cause);
     const refused = ({ status, code, detail }: Problem) =>
       new RequestRefused(xid, status, code, detail);
@@ -174,7 +176,7 @@ export class Coordinator {
       const response = await this.attempt(request, ATTEMPT_TIMEOUT_MS, signal);
       const { status, type, body } = response;
       if (status === 200 && type === "application/json" && body?.[field] !== undefined) return body;
-      // The settlement may need an operator, so a repetition would only delay the caller.
+      // The settlement may need an operator, so a retry would only delay the caller.
       if (status === 202 && body?.stuck_after_decision) {
         throw unknown("the transaction is decided, but stuck and not settled");
       }
@@ -238,7 +240,7 @@ function isRejection({ status, code }: Problem): boolean {
   return code === "PARTICIPANT_UNAVAILABLE" || (status < 500 && status !== 408 && status !== 429);
 }
 
-/** Returns a `dns.lookup` for one host, which repeats its last answer while libuv's pool is busy. */
+/** Returns a `dns.lookup` for one host, which reuses its last answer while libuv's pool is busy. */
 function patientLookup(): LookupFunction {
   let last: Parameters<Parameters<LookupFunction>[2]> | undefined;
   return (host, options, callback) => {

@@ -19,7 +19,7 @@ export class Databases<C> {
       throw new TypeError("trypact: several databases need both a Map and the option `database`");
     }
     this.#byName = source instanceof Map ? source : new Map([[undefined, source]]);
-    // A wrong entry fails at the start.
+    // A wrong entry fails at startup.
     for (const name of this.#byName.keys()) this.fence(name);
   }
 

@@ -64,7 +64,7 @@ export class Execution<C> {
       if (error instanceof Refuse) return this.#refuse(error);
       // The fence keeps a refusal, which would block a step after the pivot for good.
       if (!(error instanceof ResultTooLarge) || (request.hasNoCancel && !mayGiveUp)) throw error;
-      // A repetition would return the same result, so this is a refusal.
+      // A retry would return the same result, so this is a refusal.
       this.log(`trypact: ${request.call.action} has failed in ${request.call.xid}`, error);
       return this.#refuse(new Refuse(`RESULT_TOO_LARGE: ${error.message}`, true));
     }

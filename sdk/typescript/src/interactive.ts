@@ -10,7 +10,7 @@ import type { Outcome, WireBranch, WireOutcome } from "./transaction.js";
 // A rollback only saves time, because the deadline has the same effect.
 const ROLLBACK_TIMEOUT_MS = 5000;
 
-/** Repeats a request about one transaction. @internal */
+/** Retries a request about one transaction. @internal */
 export type Send = <T = WireOutcome>(
   method: string,
   path: string[],
@@ -53,7 +53,15 @@ export abstract class ActiveTransaction {
     run.required = new Set([...(run.required ?? []), ...names]);
   }
 
-  /** Adds a branch, and returns the result of its Try. It can be repeated only after an error. */
+  /**
+   * Adds a tcc or saga branch, and returns the result of its Try. Each branch needs its own id,
+   * except in a retry after an error.
+   *
+   * @throws {@link TransactionCancelled} if the Try is refused or given up, or the transaction is
+   *   already cancelled
+   * @throws {@link RequestRefused} if this request was rejected
+   * @throws {@link OutcomeUnknown} if the Try may have run
+   */
   async try(branch: Branch, options: RequestOptions = {}): Promise<unknown> {
     const signal = signalOf("try", options);
     const { id: given, ...fields } = encodeBranch(branch);
@@ -122,7 +130,7 @@ export abstract class ActiveTransaction {
 
   /** @internal */
   protected addId(id: string): void {
-    // The coordinator would take an equal branch for a repetition, and run only the first.
+    // The coordinator would take an equal branch for a duplicate, and run only the first.
     if (this.branchIds.has(id)) {
       throw new TypeError(`trypact: the branch ${id} exists; give each branch its own id`);
     }
@@ -161,14 +169,21 @@ export class Transaction extends ActiveTransaction {
     if ((delivery.on ?? "confirm") === "confirm") return;
     const body = { ...this.#start, deliveries: [delivery] };
     await this.request("PUT", [], body, { signal }).catch((error) => {
-      // A repetition after an error needs the same id, or it is delivered twice.
+      // A retry after an error needs the same id, or it is delivered twice.
       this.#deliveries.splice(this.#deliveries.indexOf(delivery), 1);
       this.branchIds.delete(id);
       throw error;
     });
   }
 
-  /** Decides Confirm with further messages or notices, and returns the confirmed transaction. */
+  /**
+   * Confirms the transaction, and returns its outcome. `deliveries` adds messages or notices as
+   * {@link Transaction.send} does. {@link Client.run} calls this method for you.
+   *
+   * @throws {@link TransactionCancelled} if the transaction is cancelled
+   * @throws {@link RequestRefused} if this request was rejected
+   * @throws {@link OutcomeUnknown} if the transaction may be confirmed; retry with the same xid
+   */
   async commit(options: RequestOptions & { deliveries?: Branch[] } = {}): Promise<Outcome> {
     checkOptions("commit", options, ["deliveries", "signal"]);
     const { deliveries = [], signal } = options;
@@ -177,7 +192,11 @@ export class Transaction extends ActiveTransaction {
     return decodeOutcome(await this.request("POST", ["commit"], body, { signal }));
   }
 
-  /** Decides Cancel. Throws if the decision is Confirm. */
+  /**
+   * Cancels the transaction, and returns its outcome.
+   *
+   * @throws {@link RequestRefused} with ALREADY_CONFIRMED if the decision is Confirm
+   */
   async rollback(reason = "", options: RequestOptions = {}): Promise<Outcome> {
     const signal = signalOf("rollback", options);
     this.currentRun.hasEnded = true;

@@ -24,6 +24,7 @@ const REPORT_TIMEOUT_MS = 5000;
 // The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
 const PING = Buffer.from("{}");
 
+/** The options of a {@link Participant}. */
 export interface ParticipantOptions {
   /**
    * With a Map of databases, returns the name for a new branch, or throws a Refuse. The coordinator
@@ -47,7 +48,20 @@ const FENCE_ROUTE: Route<unknown> = {
   handle: () => Promise.reject(new Error("trypact_enter has not answered a request to the fence")),
 };
 
-/** Serves the calls of the coordinator. C is the type of a connection or an ORM's transaction. */
+/**
+ * Serves a service's actions to the coordinator. Each handler runs in a local transaction that also
+ * writes the fence, so that a duplicate or late call has no effect.
+ *
+ * @typeParam C - the type of the connection or ORM transaction that handlers receive
+ *
+ * @example
+ * ```ts
+ * const seats = new Participant(new pg.Pool());
+ * seats.tcc("seats.book", { try: hold, confirm: sell, cancel: release });
+ * app.post("/trypact", seats.listener);
+ * seats.register(app.listen(8084), "http://127.0.0.1:8084/trypact");
+ * ```
+ */
 export class Participant<C> {
   readonly #actions = new Actions<C>();
   readonly #databases: Databases<C>;
@@ -107,7 +121,7 @@ export class Participant<C> {
    * until the instance stops or the server closes. Failures are logged and retried. Add all actions
    * first. In Node's cluster mode, each worker registers.
    *
-   * @param url at which the coordinator reaches this process, such as https://10.0.0.7/trypact
+   * @param url - where the coordinator reaches this process, such as https://10.0.0.7/trypact
    */
   register(server: Server, url: string): Instance {
     checkInstance(server, url);
@@ -141,7 +155,7 @@ export class Participant<C> {
     response.end(body);
   };
 
-  /** The same for frameworks that use the Fetch API. */
+  /** The request handler for frameworks that use the Fetch API. The body must be unread. */
   readonly fetch = async (request: Request): Promise<Response> => {
     const chunks = request.bodyUsed ? null : ((request.body as Chunks | null) ?? []);
     const header = (name: string) => request.headers.get(name);
@@ -155,8 +169,12 @@ export class Participant<C> {
    * if no Cancel follows: for a pivot, and for any operation but Try. The Try of a pivot therefore
    * cannot be refused without `effect`, and stays pending after that error.
    *
-   * Throws CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion if the operation is
-   * not pending. A failed report is only logged, because the next call gets the answer too.
+   * A failed report to the coordinator is only logged, because its next call gets the answer too.
+   *
+   * @throws {@link CompletionTooEarly} if the handler has not committed yet; retry later
+   * @throws {@link AlreadyCompleted} for a duplicate completion
+   * @throws {@link CancelledBeforeCompletion} if the branch was cancelled first
+   * @throws {@link ResultTooLarge} if the result exceeds 64 KiB; the operation stays pending
    */
   async complete(key: Key, result: unknown, effect?: (db: C) => Promise<unknown>): Promise<void> {
     const { xid, branchId, operation } = key;

@@ -21,7 +21,7 @@ export type RequestHeaders = HeaderMethods | Record<string, unknown>;
 export interface OutgoingCall {
   /**
    * Replaces the trypact headers of a request with those of the call, and adds a missing
-   * traceparent. Writing the headers again repeats the call, which then needs a new status.
+   * traceparent. Writing the headers again retries the call, which then needs a new status.
    */
   writeHeaders(headers: RequestHeaders): void;
   /**
@@ -33,9 +33,10 @@ export interface OutgoingCall {
   setStatus(status: number): void;
 }
 
+/** The options of {@link beginCall}. */
 export interface CallOptions {
   /**
-   * Requests with the same id are one call and its repetitions. It consists of visible ASCII
+   * Requests with the same id are one call and its retries. An id consists of visible ASCII
    * characters without a slash. By default, the calls are numbered: `call`, `call-2` and so on.
    */
   id?: string;
@@ -93,7 +94,7 @@ export function beginCall(name: string, options: CallOptions = {}): OutgoingCall
 }
 
 /**
- * Runs a function whose calls are no part of the transaction, for routes that do not join. It
+ * Runs a function whose calls are not part of the transaction, for routes that do not join. It
  * also works in a handler. The calls keep the traceparent, and a rollback does not undo them.
  */
 export function outside<R>(work: () => R): R {
@@ -102,7 +103,7 @@ export function outside<R>(work: () => R): R {
 
 /**
  * Runs a function whose calls may fail in any way without preventing the commit, unless they have
- * left branches. It catches no error. A call that succeeds still needs its receipt, and a repeated
+ * left branches. It catches no error. A call that succeeds still needs its receipt, and a retried
  * call is optional only if all its requests are.
  */
 export function optional<R>(work: () => R): R {

@@ -3,10 +3,19 @@
 import { checkDuration, checkOptions, rejectOldNames } from "./options.js";
 import { freeId } from "./run.js";
 
+/**
+ * The kind of a branch. A tcc branch reserves and then confirms or cancels, and a saga step takes
+ * effect at once and can be compensated. Messages and notices are delivered after the decision, and
+ * a notice has a limited number of retries.
+ */
 export type Kind = "tcc" | "saga" | "message" | "notice";
+/** The decision of a transaction. "confirm" and "cancel" never change. */
 export type Decision = "undecided" | "confirm" | "cancel";
+/** The decision after which a message or notice is delivered. */
 export type DeliverOn = "confirm" | "cancel" | "any";
+/** The state of a transaction. It is settled when it is "confirmed" or "cancelled". */
 export type State = "trying" | "confirming" | "cancelling" | "confirmed" | "cancelled";
+/** The state of a branch. */
 export type BranchState =
   | "registered"
   | "trying"
@@ -22,15 +31,15 @@ export type BranchState =
   | "not_needed"
   | "skipped";
 
-/** A branch, which needs an `action` or a `topic`. */
+/** One step of a transaction, which needs an `action` or a `topic`. */
 export interface Branch {
-  /** Such as "seats.book". */
+  /** The participant and its verb, such as "seats.book". */
   action?: string;
   /** Sends a message to each subscriber of this topic. */
   topic?: string;
   /** Any JSON value. Its keys are sent as they are. */
   payload?: unknown;
-  /** By default the verb of the action. */
+  /** The branch's id, which is unique in its transaction; by default the verb of the action. */
   id?: string;
   /** By default "tcc", or "message" for a topic and in `send`. */
   kind?: Kind;
@@ -53,7 +62,7 @@ export interface Branch {
   shareResult?: boolean;
 }
 
-/** The state of a transaction. */
+/** The state of a transaction, with the results of its branches. */
 export interface Outcome {
   xid: string;
   name: string;
@@ -68,7 +77,7 @@ export interface Outcome {
   branches: BranchOutcome[];
 }
 
-/** The state of a branch. */
+/** The state and the result of a branch. */
 export interface BranchOutcome {
   id: string;
   kind: Kind;
@@ -78,6 +87,7 @@ export interface BranchOutcome {
   result: unknown;
   /** Only for a result that is not JSON, which a participant over gRPC can return. */
   resultBase64?: string;
+  /** The reason of a refusal, or the last error; otherwise empty. */
   reason: string;
 }
 
