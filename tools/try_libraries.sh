@@ -43,7 +43,7 @@ import (
 )
 
 func main() {
-	request := trypact.Request{Name: "go", Branches: []trypact.Branch{{Topic: "built"}}}
+	request := trypact.Request{Name: "go", Branches: []trypact.client.Branch{{Topic: "built"}}}
 	if _, err := trypact.NewClient().Execute(context.Background(), request); err != nil {
 		panic(err)
 	}
@@ -74,8 +74,8 @@ compare node_modules/trypact/sql
 
 project Java
 cat >Main.java <<'END'
-import trypact.Branch;
-import trypact.Client;
+import trypact.client.Branch;
+import trypact.client.Client;
 
 class Main {
   public static void main(String[] arguments) throws Exception {
@@ -107,10 +107,10 @@ mvn -q -B org.apache.maven.plugins:maven-install-plugin:3.2.0:install-file \
 mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies
 java -cp 'target/dependency/*' Main.java >printed.sql
 compare trypact/sql
-jar -xf "$sources" trypact/Client.java
-jar -xf "${sources%-sources.jar}-javadoc.jar" trypact/Client.html
-test -s trypact/Client.java
-test -s trypact/Client.html
+jar -xf "$sources" trypact/client/Client.java
+jar -xf "${sources%-sources.jar}-javadoc.jar" trypact/client/Client.html
+test -s trypact/client/Client.java
+test -s trypact/client/Client.html
 
 # This fails if the coordinator has stopped, for example because its port was in use.
 kill $!

@@ -3,8 +3,8 @@ package bank;
 import bank.SpringBank.Move;
 import java.util.ArrayList;
 import java.util.Comparator;
-import trypact.Call;
-import trypact.Handler;
+import trypact.participant.Call;
+import trypact.participant.Handler;
 
 /** The batch form of SpringBank, which must also compile with a library that lacks batches. */
 final class BatchHandlers implements SpringBank.Handlers {

@@ -31,9 +31,9 @@ import org.springframework.boot.autoconfigure.jdbc.JdbcTemplateAutoConfiguration
 import org.springframework.boot.builder.SpringApplicationBuilder;
 import org.springframework.context.annotation.Bean;
 import org.springframework.jdbc.core.simple.JdbcClient;
-import trypact.Branch;
-import trypact.Client;
-import trypact.Handler;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.participant.Handler;
 import trypact.spring.ParticipantConfigurer;
 import trypact.spring.ParticipantServerAutoConfiguration;
 import trypact.spring.TrypactAutoConfiguration;

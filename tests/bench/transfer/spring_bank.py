@@ -1,4 +1,4 @@
-"""Compiles SpringBank.java together with the library for Java."""
+"""Compiles SpringBank.java together with the Java library."""
 
 from functools import cache
 from pathlib import Path
@@ -21,9 +21,8 @@ def command(tree: Path = ROOT) -> tuple[str, ...]:
     java = (str(require("maven")[1].resolve().with_name("java")), *QUICK_JVM)
     maven(library, "dependency:build-classpath", f"-Dmdep.outputFile={classes}/jars")
     class_path = ("-cp", f"{classes}:{(classes / 'jars').read_text()}")
-    sources = [*library.glob("src/main/**/*.java"), Path(__file__).with_name("SpringBank.java")]
-    if any(source.name == "BatchHandler.java" for source in sources):
-        sources.append(Path(__file__).with_name("BatchHandlers.java"))
+    # Each tree compiles its own program, because the library's names differ between releases.
+    sources = [*library.glob("src/main/**/*.java"), *tree.glob("tests/bench/transfer/*.java")]
     javac = [*java, "com.sun.tools.javac.Main", "-proc:none", *class_path]
     run_tool([*javac, "-d", classes, *sources], library)
     return (*java, *class_path, "bank.SpringBank")

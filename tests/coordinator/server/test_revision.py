@@ -48,7 +48,7 @@ async def test_http_requires_a_revision_only_for_a_registration(harness: Harness
     "path",
     [
         "go/client.go",
-        "java/src/main/java/trypact/CoordinatorHttp.java",
+        "java/src/main/java/trypact/client/CoordinatorHttp.java",
         "typescript/src/coordinator.ts",
     ],
 )

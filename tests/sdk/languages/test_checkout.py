@@ -92,9 +92,7 @@ async def used_coupon(shop: Shop) -> None:
 
 
 async def note_too_long(shop: Shop) -> None:
-    status, reason = await shop.buy(shop.buyer(), note="x" * 101)
-    expected = "cancelled" if shop.language != "spring" else "GIVEN_UP"
-    assert (status, reason.partition(":")[0]) == (409, expected)
+    assert await shop.buy(shop.buyer(), note="x" * 101) == (409, "cancelled")
 
 
 async def forged_requests(shop: Shop) -> None:

@@ -157,10 +157,10 @@ def check_timers_distinguish_refusals_from_errors(store: Store) -> None:
             store.buy(form, "refuse")
 
     sku = store.buy("execute")
-    with store.counting("transaction TrypactException error order"):
+    with store.counting("transaction RequestRefused error order"):
         assert not store.service.get(f"/buy?form=execute&name=order&sku={sku}&then=conflict")
     errors = [f"{handler} ArithmeticException try error"] * 5
-    with store.counting("transaction Cancelled failed order", *errors):
+    with store.counting("transaction TransactionCancelled failed order", *errors):
         store.buy("execute", "raise")
     cancelled = ("transaction InternalServerError cancelled order", f"{handler} try ok")
     with store.counting(*cancelled, "join UnsupportedOperationException error"):

@@ -44,8 +44,8 @@ REJECTED_METHODS = {
     "inner-requires-new": _OUTSIDE,
     "not-supported": _OUTSIDE,
     "second-manager": _OUTSIDE,
-    "rollback-only": "is rollback-only.*throw a Refusal",
-    "no-rollback": "noRollbackFor.*throw a Refusal",
+    "rollback-only": "is rollback-only.*throw Refuse",
+    "no-rollback": "noRollbackFor.*throw Refuse",
 }
 JOINING_METHODS = ("declared-isolation", "inner-isolation", "reads", "flush", "nested")
 FAILS_AT_COMMIT = (

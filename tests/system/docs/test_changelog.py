@@ -13,8 +13,10 @@ from tests.support.sdk_reference import exported
 
 pytestmark = pytest.mark.reads_repository
 
+# Java's package names look like Python modules.
+PAGE = re.sub(r"(?ms)^#### Java names$.*?(?=^#)", "", read("CHANGELOG.md").text)
 # The code blocks show old code too. A code span can continue on the next line.
-TEXT = " ".join(re.sub(r"(?ms)^ *```.*?^ *```", "", read("CHANGELOG.md").text).split())
+TEXT = " ".join(re.sub(r"(?ms)^ *```.*?^ *```", "", PAGE).split())
 SPANS = sorted(set(re.findall(r"`([^`]+)`", TEXT)))
 # These names belong to Spring's properties or to gRPC.
 NOT_PYTHON = re.compile(r"trypact\.(feign|spring|url|v1\.\w+)")

@@ -610,7 +610,7 @@ def test_initiator_has_the_abilities_of_its_column(system: System, column: str) 
         check_spring_clients(system, service)
         check_spring_routes_without_work(system, service)
     check_stuck_confirm(service)
-    if column in ("Go", "TypeScript"):
+    if column in ("Go", "Java", "TypeScript"):
         check_error_types(service)
 
 

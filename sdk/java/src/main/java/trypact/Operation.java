@@ -10,8 +10,9 @@ public enum Operation {
   CANCEL,
   DELIVER,
   /**
-   * Reads, cleans or skips fence rows without a handler. Only {@link Transactions} gets it. Its
-   * transaction may write, so it must not be read-only or run on a replica.
+   * Reads, cleans or skips fence rows without a handler. Only {@link
+   * trypact.participant.LocalTransactions} gets it. Its transaction may write, so it must not be
+   * read-only or run on a replica.
    */
   INSPECT;
 

@@ -1,8 +1,8 @@
 /**
- * Initiators and participants of trypact transactions.
+ * The enums that initiators and participants of trypact transactions share.
  *
- * <p>A {@link trypact.Client} connects to the coordinator and starts each {@link
- * trypact.Transaction}. A {@link trypact.Participant} runs the handlers of its actions. This
- * package needs no framework; {@code trypact.spring} and its neighbours adapt it to one.
+ * <p>Start with {@link trypact.client.Client} to run a transaction, and with {@link
+ * trypact.participant.Participant} to serve its branches. Neither needs a framework; {@code
+ * trypact.spring}, {@code trypact.feign} and {@code trypact.dubbo} adapt them to one.
  */
 package trypact;

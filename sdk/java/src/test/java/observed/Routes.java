@@ -10,11 +10,11 @@ import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestTemplate;
-import trypact.ActiveTransaction;
-import trypact.Branch;
-import trypact.Client;
-import trypact.OutgoingCall;
-import trypact.Transaction;
+import trypact.client.ActiveTransaction;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.client.OutgoingCall;
+import trypact.client.Transaction;
 
 /** Buys an item with each form of a transaction. */
 @RestController

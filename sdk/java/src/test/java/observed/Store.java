@@ -7,10 +7,10 @@ import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.context.annotation.Bean;
 import org.springframework.jdbc.core.JdbcTemplate;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Client;
-import trypact.Handler;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.participant.Call;
+import trypact.participant.Handler;
 import trypact.spring.ParticipantConfigurer;
 
 /** The application of test_java_observations.py. Its handlers have no tracing code. */

@@ -27,12 +27,12 @@ import org.springframework.web.bind.annotation.RequestParam;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
-import trypact.ActiveTransaction;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Client;
-import trypact.Services;
-import trypact.Transaction;
+import trypact.client.ActiveTransaction;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.client.Services;
+import trypact.client.Transaction;
+import trypact.participant.Call;
 import trypact.spring.ParticipantConfigurer;
 import trypact.spring.RestPropagation;
 

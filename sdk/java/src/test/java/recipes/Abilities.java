@@ -24,18 +24,18 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.UUID;
 import java.util.concurrent.ConcurrentHashMap;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Client;
 import trypact.Decision;
-import trypact.Handler;
-import trypact.Key;
 import trypact.Operation;
-import trypact.Participant;
-import trypact.ParticipantServer;
-import trypact.Refusal;
-import trypact.RetryLater;
-import trypact.Transactions;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.participant.Call;
+import trypact.participant.Handler;
+import trypact.participant.Key;
+import trypact.participant.LocalTransactions;
+import trypact.participant.Participant;
+import trypact.participant.ParticipantServer;
+import trypact.participant.Refuse;
+import trypact.participant.RetryLater;
 
 /** The service of tests/sdk/languages/abilities/participants.py. */
 public final class Abilities {
@@ -124,7 +124,7 @@ public final class Abilities {
       }
     }
     switch (order.then) {
-      case "refuse" -> throw new Refusal("DECLINED");
+      case "refuse" -> throw new Refuse("DECLINED");
       case "raise" -> throw new ArithmeticException("a private text");
       case "misuse" -> Integer.parseInt("a private text");
       case "crash" -> throw new StackOverflowError("a private text");
@@ -276,7 +276,7 @@ public final class Abilities {
     participantPool.addDataSourceProperty("connectionTimeZone", "UTC");
     participantPool.addDataSourceProperty("forceConnectionTimeZoneToSession", "true");
     participantPool.addDataSourceProperty("preserveInstants", "true");
-    var library = new Participant(client, Transactions.jdbc(participantPool));
+    var library = new Participant(client, LocalTransactions.jdbc(participantPool));
     serveStore(library, "decimal", DecimalField.class);
     serveStore(library, "integer", IntegerField.class);
     serveStore(library, "optional", OptionalField.class);

@@ -5,9 +5,9 @@ import java.util.Comparator;
 import java.util.List;
 import java.util.function.Consumer;
 import org.apache.ibatis.annotations.Update;
-import trypact.Call;
-import trypact.Handler;
-import trypact.Participant;
+import trypact.participant.Call;
+import trypact.participant.Handler;
+import trypact.participant.Participant;
 
 /** The README's batch handlers, on which test_transactions.py runs the conformance suite. */
 final class Batches {

@@ -6,11 +6,11 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.time.Duration;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Client;
-import trypact.Participant;
-import trypact.Refusal;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.participant.Call;
+import trypact.participant.Participant;
+import trypact.participant.Refuse;
 
 /**
  * The recipe of docs/how-to/pay-through-a-provider.md, for tests/sdk/languages/test_provider.py.
@@ -31,10 +31,10 @@ final class Cards {
 
   Call.Accepted charge(Call<Bill> call) throws Exception {
     if (call.payload().cents() <= 0) {
-      throw new Refusal("INVALID_AMOUNT");
+      throw new Refuse("INVALID_AMOUNT");
     }
     if (!provider.charge(call.resultOf("prepare", String.class), call.payload().cents())) {
-      throw new Refusal("CARD_DECLINED");
+      throw new Refuse("CARD_DECLINED");
     }
     return call.ok();
   }

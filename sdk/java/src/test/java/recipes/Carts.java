@@ -14,10 +14,10 @@ import org.mybatis.spring.SqlSessionTemplate;
 import org.springframework.context.ApplicationContext;
 import org.springframework.orm.jpa.SharedEntityManagerCreator;
 import org.springframework.transaction.PlatformTransactionManager;
-import trypact.Call;
-import trypact.Handler;
-import trypact.Participant;
-import trypact.Transactions;
+import trypact.participant.Call;
+import trypact.participant.Handler;
+import trypact.participant.LocalTransactions;
+import trypact.participant.Participant;
 import trypact.spring.SpringTransactions;
 
 /** The batch handlers of tests/sdk/languages/test_batch_refusals.py, which describes them. */
@@ -37,13 +37,14 @@ final class Carts {
     var mapper = beans.getBean(SqlSessionTemplate.class).getMapper(Batches.StockMapper.class);
     var jpa = beans.getBean(EntityManagerFactory.class);
     var entities = SharedEntityManagerCreator.createSharedEntityManager(jpa);
-    serve(server, "jdbc", Transactions.jdbc(pool), Carts::update);
+    serve(server, "jdbc", LocalTransactions.jdbc(pool), Carts::update);
     serve(server, "own", new OwnTransactions(pool), Carts::update);
     serve(server, "mybatis", spring, (db, sku) -> mapper.hold(new Batches.Line(sku, 1)));
     serve(server, "jpa", spring, (db, sku) -> changeEntity(entities, sku));
   }
 
-  private static void serve(HttpServer server, String layer, Transactions transactions, Hold hold) {
+  private static void serve(
+      HttpServer server, String layer, LocalTransactions transactions, Hold hold) {
     Handler<Cart> reserve = Handler.batch(calls -> reserveAll(calls, hold));
     var shop = new Participant(Shop.CLIENT, transactions);
     shop.tcc("shop.reserve", Cart.class, reserve, Call::ok, Call::ok);

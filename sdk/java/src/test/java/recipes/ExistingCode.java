@@ -15,10 +15,10 @@ import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.transaction.PlatformTransactionManager;
-import trypact.Call;
-import trypact.Handler;
-import trypact.Participant;
-import trypact.Refusal;
+import trypact.participant.Call;
+import trypact.participant.Handler;
+import trypact.participant.Participant;
+import trypact.participant.Refuse;
 import trypact.spring.SpringTransactions;
 
 /** The actions of tests/sdk/languages/test_existing_code.py. */
@@ -115,7 +115,7 @@ public class ExistingCode {
     String delete = "DELETE FROM carts WHERE buyer = ? RETURNING cents";
     List<Long> cart = jdbc.queryForList(delete, Long.class, draft.buyer());
     if (cart.isEmpty() || jdbc.update("DELETE FROM coupons WHERE code = ?", draft.coupon()) == 0) {
-      throw new Refusal("gone");
+      throw new Refuse("gone");
     }
     String insert = "INSERT INTO orders (cents) VALUES (?) RETURNING id";
     return jdbc.queryForObject(insert, Long.class, cart.get(0));

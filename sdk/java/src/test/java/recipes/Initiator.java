@@ -53,19 +53,22 @@ import org.springframework.web.servlet.config.annotation.EnableWebMvc;
 import org.springframework.web.servlet.config.annotation.InterceptorRegistry;
 import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 import org.springframework.web.servlet.view.json.MappingJackson2JsonView;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Client;
 import trypact.Decision;
 import trypact.DeliverOn;
 import trypact.Kind;
-import trypact.OutgoingCall;
-import trypact.Participant;
-import trypact.ParticipantServlet;
-import trypact.Refusal;
-import trypact.Services;
-import trypact.Transaction;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.client.OutcomeUnknown;
+import trypact.client.OutgoingCall;
+import trypact.client.RequestRefused;
+import trypact.client.Services;
+import trypact.client.Transaction;
+import trypact.client.TransactionCancelled;
 import trypact.feign.PropagatingCapability;
+import trypact.participant.Call;
+import trypact.participant.Participant;
+import trypact.participant.ParticipantServlet;
+import trypact.participant.Refuse;
 import trypact.spring.JoiningFilter;
 import trypact.spring.RestPropagation;
 import trypact.spring.RouteInterceptor;
@@ -308,6 +311,12 @@ public class Initiator implements WebMvcConfigurer {
     return ResponseEntity.status(409).body(error.toString());
   }
 
+  @ExceptionHandler({TransactionCancelled.class, RequestRefused.class, OutcomeUnknown.class})
+  ResponseEntity<String> classify(RuntimeException error) {
+    return ResponseEntity.status(409)
+        .body(error.getClass().getSimpleName() + ": " + error.getMessage());
+  }
+
   private static List<Object> perform(JsonNode steps, Map<String, String> incoming)
       throws Exception {
     var results = new ArrayList<>();
@@ -493,7 +502,7 @@ public class Initiator implements WebMvcConfigurer {
     try {
       return call.result(call(step, Map.of()));
     } catch (RuntimeException error) {
-      throw new Refusal(error.getMessage());
+      throw new Refuse(error.getMessage());
     }
   }
 

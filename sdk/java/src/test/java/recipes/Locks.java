@@ -16,10 +16,10 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
-import trypact.Call;
-import trypact.Envelope;
-import trypact.Participant;
-import trypact.Transactions;
+import trypact.participant.Call;
+import trypact.participant.Envelope;
+import trypact.participant.LocalTransactions;
+import trypact.participant.Participant;
 import trypact.spring.SpringTransactions;
 
 /** The actions of tests/sdk/languages/test_locks.py: the README's mistake, and its two repairs. */
@@ -121,13 +121,13 @@ public class Locks {
           pay(account, 0);
           pay(account, cents);
         });
-    serve(server, "late-unlock-jdbc", Transactions.jdbc(db), this::payWithoutSpring);
+    serve(server, "late-unlock-jdbc", LocalTransactions.jdbc(db), this::payWithoutSpring);
     serve(server, "late-unlock-repeated", repeating(), this::payWithoutSpring);
   }
 
   /** Repeats the work, as after a deadlock. */
-  private Transactions repeating() {
-    return new Transactions() {
+  private LocalTransactions repeating() {
+    return new LocalTransactions() {
       @Override
       public <T> T run(Envelope call, Work<T> work) throws Exception {
         try (Connection first = db.getConnection()) {
@@ -138,7 +138,7 @@ public class Locks {
             first.rollback();
           }
         }
-        return Transactions.jdbc(db).run(call, work);
+        return LocalTransactions.jdbc(db).run(call, work);
       }
     };
   }
@@ -148,7 +148,7 @@ public class Locks {
     serve(server, route, new SpringTransactions(tm, db), step);
   }
 
-  private void serve(HttpServer server, String route, Transactions transactions, Step step) {
+  private void serve(HttpServer server, String route, LocalTransactions transactions, Step step) {
     var wallet = new Participant(Shop.CLIENT, transactions);
     wallet.refuseOn(InsufficientFunds.class, "INSUFFICIENT_FUNDS");
     wallet.saga(

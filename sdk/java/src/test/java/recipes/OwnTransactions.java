@@ -4,11 +4,11 @@ import java.sql.Connection;
 import java.util.HashSet;
 import java.util.Set;
 import javax.sql.DataSource;
-import trypact.Envelope;
-import trypact.Transactions;
+import trypact.participant.Envelope;
+import trypact.participant.LocalTransactions;
 
 /** An application's transactions. In the package `trypact`, they would count as built in. */
-public final class OwnTransactions implements Transactions {
+public final class OwnTransactions implements LocalTransactions {
   public final Set<Envelope> seen = new HashSet<>();
   public boolean losesCommits;
   private final DataSource pool;

@@ -2,10 +2,10 @@ package recipes;
 
 import feign.FeignException;
 import java.util.function.Supplier;
-import trypact.ActiveTransaction;
-import trypact.Branch;
-import trypact.Client;
-import trypact.Transaction;
+import trypact.client.ActiveTransaction;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.client.Transaction;
 
 /** Fragments of the README, which are only compiled. */
 final class Readme {

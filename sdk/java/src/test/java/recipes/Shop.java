@@ -35,13 +35,13 @@ import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 import recipes.Stocks.Move;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Client;
-import trypact.Envelope;
-import trypact.Participant;
-import trypact.Refusal;
-import trypact.Transactions;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.participant.Call;
+import trypact.participant.Envelope;
+import trypact.participant.LocalTransactions;
+import trypact.participant.Participant;
+import trypact.participant.Refuse;
 import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
 
@@ -52,7 +52,7 @@ import trypact.spring.TransactionGuard;
 public final class Shop {
   // No coordinator runs beside the services that use this client.
   static final Client CLIENT =
-      Client.builder().url("http://127.0.0.1:1").deadline(Duration.ZERO).build();
+      Client.builder().url("http://127.0.0.1:1").requestTimeout(Duration.ZERO).build();
 
   @Configuration
   @EnableTransactionManagement
@@ -152,13 +152,15 @@ public final class Shop {
   }
 
   private void serveRecipes() {
-    var participant = new Participant(CLIENT, Transactions.jdbc(db));
+    var participant = new Participant(CLIENT, LocalTransactions.jdbc(db));
     serve("jdbc", participant, Shop::update);
     serve("template", stocks::template);
     serve("jpa", stocks::jpa);
     serve("mybatis", stocks::mybatis);
     serve(
-        "handler-on-pool", new Participant(CLIENT, Transactions.jdbc(db)), (c, m) -> stocks.jpa(m));
+        "handler-on-pool",
+        new Participant(CLIENT, LocalTransactions.jdbc(db)),
+        (c, m) -> stocks.jpa(m));
   }
 
   private void serveBatches() {
@@ -255,8 +257,8 @@ public final class Shop {
         });
   }
 
-  private Transactions handwritten(String way) {
-    return new Transactions() {
+  private LocalTransactions handwritten(String way) {
+    return new LocalTransactions() {
       @Override
       public <T> T run(Envelope call, Work<T> work) throws Exception {
         System.out.printf(
@@ -341,7 +343,7 @@ public final class Shop {
     var second = beans.getBean("second", PlatformTransactionManager.class);
     serveCatching(
         "catch-jdbc",
-        Transactions.jdbc(db),
+        LocalTransactions.jdbc(db),
         call -> {
           Connection connection = call.connection();
           var savepoint = connection.setSavepoint();
@@ -360,7 +362,7 @@ public final class Shop {
         call -> stocks.nested(() -> jdbc.execute(call.payload().needs)));
   }
 
-  private void serveCatching(String name, Transactions transactions, Work<Call<Line>> helper) {
+  private void serveCatching(String name, LocalTransactions transactions, Work<Call<Line>> helper) {
     var shop = new Participant(CLIENT, transactions);
     shop.tcc(
         "shop.reserve",
@@ -372,7 +374,7 @@ public final class Shop {
           try {
             helper.run(call);
           } catch (Exception error) {
-            throw new Refusal("OUT_OF_STOCK");
+            throw new Refuse("OUT_OF_STOCK");
           }
           return step(call, Shop::update, -1, 1);
         },

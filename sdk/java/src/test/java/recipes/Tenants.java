@@ -28,14 +28,14 @@ import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
-import trypact.Call;
-import trypact.Client;
-import trypact.Handler;
-import trypact.Key;
 import trypact.Operation;
-import trypact.Participant;
-import trypact.Refusal;
-import trypact.Transactions;
+import trypact.client.Client;
+import trypact.participant.Call;
+import trypact.participant.Handler;
+import trypact.participant.Key;
+import trypact.participant.LocalTransactions;
+import trypact.participant.Participant;
+import trypact.participant.Refuse;
 import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
 
@@ -48,7 +48,7 @@ public final class Tenants extends AbstractRoutingDataSource {
 
   private static final ThreadLocal<String> TENANT = new ThreadLocal<>();
   private final Map<Object, Object> pools = new HashMap<>();
-  private final Map<String, Transactions> plain = new ConcurrentHashMap<>();
+  private final Map<String, LocalTransactions> plain = new ConcurrentHashMap<>();
   private final Map<String, String> moved = new ConcurrentHashMap<>();
   final HttpServer server;
 
@@ -92,7 +92,7 @@ public final class Tenants extends AbstractRoutingDataSource {
     String tenant = call.metadata().getOrDefault("tenant", "");
     return switch (tenant) {
       case "" -> ((Debit) call.payload()).as;
-      case "refuse" -> throw new Refusal("CLOSED");
+      case "refuse" -> throw new Refuse("CLOSED");
       case "raise" -> throw new IllegalStateException("a bug");
       default -> moved.getOrDefault(tenant, tenant);
     };
@@ -109,7 +109,7 @@ public final class Tenants extends AbstractRoutingDataSource {
             + "?user="
             + url.getUserInfo().replace(":", "&password="));
     pool.setMaximumPoolSize(2);
-    plain.put(name, Transactions.jdbc(pool));
+    plain.put(name, LocalTransactions.jdbc(pool));
     if (pools.putIfAbsent(name, new DelegatingDataSource(pool))
         instanceof DelegatingDataSource old) {
       old.setTargetDataSource(pool); // initialize() would empty the router under running calls.
@@ -135,7 +135,7 @@ public final class Tenants extends AbstractRoutingDataSource {
     var ignored = new SpringTransactions(tm, db).tenants(key -> {}, () -> {});
     serve(name + "/wrong-setter", new Participant(client, ignored, this::choose), debit);
     get(name + "/no-function", query -> new Participant(client, new SpringTransactions(tm, db)));
-    get(name + "/jdbc", query -> Transactions.jdbc(db));
+    get(name + "/jdbc", query -> LocalTransactions.jdbc(db));
     get(
         name + "/complete",
         query -> {

@@ -6,11 +6,11 @@ import java.util.logging.LogRecord;
 import java.util.logging.Logger;
 
 /** Records the messages of the library, each with its exception, until it is closed. */
-final class Log implements AutoCloseable {
+public final class Log implements AutoCloseable {
   private final Logger logger = Logger.getLogger("trypact");
   private final List<String> messages = new CopyOnWriteArrayList<>();
 
-  Log() {
+  public Log() {
     // A filter, because Spring Boot may remove the handlers when it starts.
     logger.setFilter(this::record);
   }
@@ -19,7 +19,7 @@ final class Log implements AutoCloseable {
     return messages.add(entry.getMessage() + " " + entry.getThrown());
   }
 
-  List<String> containing(String text) {
+  public List<String> containing(String text) {
     return messages.stream().filter(message -> message.contains(text)).toList();
   }
 

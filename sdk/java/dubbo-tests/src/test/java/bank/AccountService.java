@@ -7,9 +7,9 @@ import org.apache.dubbo.common.stream.StreamObserver;
 import org.apache.dubbo.rpc.AsyncContext;
 import org.apache.dubbo.rpc.RpcContext;
 import org.apache.dubbo.rpc.RpcException;
-import trypact.ActiveTransaction;
-import trypact.Branch;
-import trypact.Transaction;
+import trypact.client.ActiveTransaction;
+import trypact.client.Branch;
+import trypact.client.Transaction;
 
 /** A provider with the library. */
 public class AccountService implements Accounts {

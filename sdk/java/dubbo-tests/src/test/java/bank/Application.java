@@ -10,7 +10,7 @@ import org.apache.dubbo.config.RegistryConfig;
 import org.apache.dubbo.config.ServiceConfig;
 import org.apache.dubbo.rpc.model.ApplicationModel;
 import org.apache.dubbo.rpc.model.FrameworkModel;
-import trypact.Client;
+import trypact.client.Client;
 
 /** An instance of a Dubbo application, which shares only ZooKeeper with the others. */
 final class Application {

@@ -11,16 +11,16 @@ import java.nio.file.Path;
 import java.sql.SQLException;
 import java.util.concurrent.locks.LockSupport;
 import org.postgresql.ds.PGSimpleDataSource;
-import trypact.ActiveTransaction.Block;
-import trypact.Call;
-import trypact.Client;
 import trypact.Decision;
-import trypact.Participant;
-import trypact.ParticipantServer;
-import trypact.Refusal;
 import trypact.State;
-import trypact.Transaction;
-import trypact.Transactions;
+import trypact.client.ActiveTransaction.Block;
+import trypact.client.Client;
+import trypact.client.Transaction;
+import trypact.participant.Call;
+import trypact.participant.LocalTransactions;
+import trypact.participant.Participant;
+import trypact.participant.ParticipantServer;
+import trypact.participant.Refuse;
 
 /** The participant `bank`, and orders that are judged by its rows. */
 final class Bank {
@@ -34,7 +34,7 @@ final class Bank {
 
   Bank() throws IOException {
     database.setUrl(System.getenv("DATABASE_URL"));
-    var participant = new Participant(provider, Transactions.jdbc(database));
+    var participant = new Participant(provider, LocalTransactions.jdbc(database));
     participant.saga("bank.debit", Integer.class, Bank::debit, Bank::refund);
     var server = ParticipantServer.start(participant, new InetSocketAddress("127.0.0.1", 0));
     participant.register(URI.create("http://127.0.0.1:" + server.port() + "/trypact"));
@@ -46,7 +46,7 @@ final class Bank {
 
   private static Call.Accepted debit(Call<Integer> call) throws SQLException {
     if (call.payload() > CENTS_MAX) {
-      throw new Refusal("no_money");
+      throw new Refuse("no_money");
     }
     return write(call, "INSERT INTO debits VALUES (?, ?)");
   }

@@ -30,8 +30,8 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.context.SmartLifecycle;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
-import trypact.Client;
-import trypact.Transaction;
+import trypact.client.Client;
+import trypact.client.Transaction;
 
 /**
  * Each way in which Dubbo repeats, replaces or forwards a call either works or cancels the order.
@@ -146,7 +146,8 @@ class DubboTest {
 
   @EachProtocol
   void providerWithoutAClientNamesTheRemedy(String protocol) throws Exception {
-    bank.assertCancelled("has no trypact.Client", tx -> order.refer("no-client", protocol).debit());
+    bank.assertCancelled(
+        "has no trypact.client.Client", tx -> order.refer("no-client", protocol).debit());
   }
 
   @Test

@@ -9,7 +9,7 @@ import org.apache.dubbo.rpc.Invoker;
 import org.apache.dubbo.rpc.Result;
 import org.apache.dubbo.rpc.RpcException;
 import org.apache.dubbo.rpc.support.RpcUtils;
-import trypact.OutgoingCall;
+import trypact.client.OutgoingCall;
 
 /**
  * Runs each request to a provider as an attempt of its {@link OutgoingCall}. It comes last, so that

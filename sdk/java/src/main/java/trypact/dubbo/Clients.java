@@ -3,13 +3,13 @@ package trypact.dubbo;
 import org.apache.dubbo.config.spring.extension.SpringExtensionInjector;
 import org.apache.dubbo.rpc.model.ModuleModel;
 import org.springframework.context.ApplicationContext;
-import trypact.Client;
+import trypact.client.Client;
 
 /** Finds the application's client. A default one would lack the application's JSON mapper. */
 final class Clients {
   private static final String SPRING = "/org/springframework/context/ApplicationContext.class";
   private static final String MISSING =
-      "this service receives a transaction, but has no trypact.Client; under Spring declare"
+      "this service receives a transaction, but has no trypact.client.Client; under Spring declare"
           + " one such bean, and otherwise call"
           + " ApplicationModel.defaultModel().getBeanFactory().registerBean(client)";
 

@@ -6,11 +6,11 @@ import org.apache.dubbo.rpc.Invocation;
 import org.apache.dubbo.rpc.Invoker;
 import org.apache.dubbo.rpc.Result;
 import org.apache.dubbo.rpc.RpcException;
-import trypact.Client;
-import trypact.IncomingCall;
-import trypact.OutcomeUnknown;
-import trypact.Transaction;
-import trypact.TrypactException;
+import trypact.client.Client;
+import trypact.client.IncomingCall;
+import trypact.client.OutcomeUnknown;
+import trypact.client.Transaction;
+import trypact.client.TrypactException;
 
 /**
  * Makes the caller's transaction the {@link Transaction#current} one in the methods of a service.

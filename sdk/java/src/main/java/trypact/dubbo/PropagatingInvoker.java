@@ -18,7 +18,7 @@ import org.apache.dubbo.rpc.RpcContext;
 import org.apache.dubbo.rpc.RpcException;
 import org.apache.dubbo.rpc.protocol.dubbo.FutureAdapter;
 import org.apache.dubbo.rpc.support.RpcUtils;
-import trypact.OutgoingCall;
+import trypact.client.OutgoingCall;
 
 /**
  * Passes the current transaction on in the calls of a reference.

@@ -22,10 +22,10 @@ import java.util.Objects;
 import java.util.TreeMap;
 import org.springframework.core.Ordered;
 import org.springframework.core.annotation.Order;
-import trypact.OutgoingCall;
-import trypact.Services;
-import trypact.Transaction;
-import trypact.internal.BodyWatcher;
+import trypact.client.OutgoingCall;
+import trypact.client.Services;
+import trypact.client.Transaction;
+import trypact.internal.http.BodyWatcher;
 
 /**
  * Passes the {@link Transaction#current} transaction on in the requests of Feign to the given

@@ -4,8 +4,8 @@ import feign.Client;
 import feign.Request;
 import feign.Response;
 import java.io.IOException;
-import trypact.Services;
-import trypact.internal.Hop;
+import trypact.client.Services;
+import trypact.internal.http.Hop;
 
 /** Follows the redirects of a call in place of Feign's client, as {@link Hop} describes. */
 record RedirectingClient(Client client, Services services) implements Client {

@@ -1,2 +1,5 @@
-/** Code that the library's packages share. It is not an API, and may change in any version. */
+/**
+ * Code that the client and the participant share. This package and its subpackages are not an API,
+ * and may change in any version.
+ */
 package trypact.internal;

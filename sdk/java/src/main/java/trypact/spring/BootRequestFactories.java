@@ -5,7 +5,7 @@ import java.util.Arrays;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.boot.http.client.ClientHttpRequestFactoryBuilder;
 import org.springframework.http.client.ClientHttpRequestFactory;
-import trypact.Services;
+import trypact.client.Services;
 
 /**
  * Builds request factories as Spring Boot does, except that the library follows their redirects. It

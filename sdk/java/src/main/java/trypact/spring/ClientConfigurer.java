@@ -1,6 +1,6 @@
 package trypact.spring;
 
-import trypact.Client;
+import trypact.client.Client;
 
 /**
  * Changes the client of a Spring Boot application, for example to set a proxy or another mapper.

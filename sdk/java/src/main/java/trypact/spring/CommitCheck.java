@@ -7,7 +7,7 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
-import trypact.internal.Routines;
+import trypact.internal.jdbc.Routines;
 
 /**
  * Fails a commit if a hook of Spring or Hibernate has aborted or ended the transaction. Such hooks

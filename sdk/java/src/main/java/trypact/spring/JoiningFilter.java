@@ -12,10 +12,11 @@ import java.util.Set;
 import org.springframework.web.filter.OncePerRequestFilter;
 import org.springframework.web.util.ContentCachingResponseWrapper;
 import org.springframework.web.util.WebUtils;
-import trypact.Client;
-import trypact.IncomingCall;
-import trypact.Transaction;
-import trypact.TrypactException;
+import trypact.client.Client;
+import trypact.client.IncomingCall;
+import trypact.client.Transaction;
+import trypact.client.TransactionCancelled;
+import trypact.client.TrypactException;
 
 /**
  * Makes the transaction of each request the {@link Transaction#current} one. Spring Boot installs
@@ -26,7 +27,7 @@ import trypact.TrypactException;
  *
  * <p>If a request has added branches, an exception or a status of 400 or above cancels the
  * transaction. An exception behind a status below 400 always does. An uncaught {@link
- * TrypactException.Cancelled} gets the status 409, and so does a request that lacks a required
+ * TransactionCancelled} gets the status 409, and so does a request that lacks a required
  * participant or the receipt of a further call.
  */
 public class JoiningFilter extends OncePerRequestFilter {
@@ -118,7 +119,7 @@ public class JoiningFilter extends OncePerRequestFilter {
     } catch (ServletException | IOException | RuntimeException error) {
       Throwable cause = error instanceof ServletException ? error.getCause() : error;
       call.endWithException(cause == null ? error : cause);
-      if (cause instanceof TrypactException.Cancelled cancelled) {
+      if (cause instanceof TransactionCancelled cancelled) {
         held.sendConflict(cancelled.reason());
       } else if (cause instanceof TrypactException failed && INCOMPLETE.contains(failed.code())) {
         logger.warn(failed.getMessage());

@@ -9,7 +9,7 @@ import java.net.InetSocketAddress;
 import java.net.NetworkInterface;
 import java.net.URI;
 import java.util.Optional;
-import trypact.ParticipantServer;
+import trypact.participant.ParticipantServer;
 
 /**
  * The host at which the coordinator calls a participant, and the interface on which it listens.

@@ -1,6 +1,6 @@
 package trypact.spring;
 
-import trypact.Participant;
+import trypact.participant.Participant;
 
 /**
  * Adds actions to the participant of a Spring Boot application. Declare any number of these beans;

@@ -8,10 +8,10 @@ import java.net.URI;
 import javax.net.ssl.SSLContext;
 import org.springframework.beans.factory.DisposableBean;
 import org.springframework.context.SmartLifecycle;
-import trypact.Participant;
-import trypact.ParticipantServer;
-import trypact.Registration;
-import trypact.TrypactException;
+import trypact.client.TrypactException;
+import trypact.participant.Participant;
+import trypact.participant.ParticipantServer;
+import trypact.participant.Registration;
 
 /**
  * Serves and registers a participant while its application runs. It can start again after a stop,

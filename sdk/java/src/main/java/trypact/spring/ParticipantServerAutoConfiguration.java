@@ -6,7 +6,7 @@ import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnBean;
 import org.springframework.boot.ssl.SslBundles;
 import org.springframework.context.annotation.Bean;
-import trypact.Participant;
+import trypact.participant.Participant;
 
 /**
  * Serves the {@link Participant} of a Spring Boot application, and registers it as an instance. A

@@ -11,10 +11,10 @@ import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.support.HttpRequestWrapper;
-import trypact.OutgoingCall;
-import trypact.Services;
-import trypact.Transaction;
-import trypact.internal.BodyWatcher;
+import trypact.client.OutgoingCall;
+import trypact.client.Services;
+import trypact.client.Transaction;
+import trypact.internal.http.BodyWatcher;
 
 /**
  * Passes the {@link Transaction#current} transaction on in the requests of a RestClient or a

@@ -15,8 +15,8 @@ import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.InterceptingClientHttpRequestFactory;
 import org.springframework.http.client.support.HttpRequestWrapper;
-import trypact.Services;
-import trypact.internal.Hop;
+import trypact.client.Services;
+import trypact.internal.http.Hop;
 
 /** Follows redirects as {@link Hop} describes. It must be the last interceptor of its chain. */
 record RedirectingInterceptor(Services services) implements ClientHttpRequestInterceptor {

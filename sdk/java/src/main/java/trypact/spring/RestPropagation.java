@@ -6,9 +6,9 @@ import org.springframework.http.client.ClientHttpRequestFactory;
 import org.springframework.http.client.JdkClientHttpRequestFactory;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
-import trypact.OutgoingCall;
-import trypact.Services;
-import trypact.Transaction;
+import trypact.client.OutgoingCall;
+import trypact.client.Services;
+import trypact.client.Transaction;
 
 /**
  * Makes a RestClient or a RestTemplate pass the {@link Transaction#current} transaction on to the

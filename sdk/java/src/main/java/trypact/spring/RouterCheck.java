@@ -12,7 +12,7 @@ import org.springframework.jdbc.datasource.ConnectionHolder;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
-import trypact.internal.Router;
+import trypact.internal.jdbc.Router;
 
 /**
  * Compares the database that a handler selects with that of the fence's transaction.

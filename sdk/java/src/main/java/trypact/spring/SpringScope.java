@@ -18,10 +18,10 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.interceptor.TransactionAttribute;
-import trypact.Refusal;
-import trypact.Transactions;
-import trypact.internal.Interruptions;
 import trypact.internal.Warnings;
+import trypact.internal.jdbc.Interruptions;
+import trypact.participant.LocalTransactions;
+import trypact.participant.Refuse;
 
 /**
  * The fence's transaction on one thread. A transactional method that would mean something else in
@@ -87,18 +87,18 @@ final class SpringScope {
         });
   }
 
-  <T> T run(Transactions.Work<T> work) throws Exception {
+  <T> T run(LocalTransactions.Work<T> work) throws Exception {
     CURRENT.set(this);
     try {
       return work.run(connection);
-    } catch (Refusal refusal) {
+    } catch (Refuse refusal) {
       if (refusal.getCause() instanceof RuntimeException cause
           && lastCommitted instanceof TransactionAttribute attribute
           && !attribute.rollbackOn(cause)) {
         throw reject(
             attribute,
             "keeps its writes with noRollbackFor, but a refusal undoes them;"
-                + " to accept that, catch the exception and throw a Refusal");
+                + " to accept that, catch the exception and throw Refuse");
       }
       throw violation == null ? refusal : violation;
     } finally {
@@ -125,8 +125,8 @@ final class SpringScope {
     if (status.isRollbackOnly()) {
       throw reject(
           definition,
-          "is rollback-only, because a method has failed in it; throw a"
-              + " Refusal, or give that method the propagation NESTED");
+          "is rollback-only, because a method has failed in it; throw"
+              + " Refuse, or give that method the propagation NESTED");
     }
     status.flush();
   }

@@ -5,12 +5,12 @@ import java.util.HashMap;
 import java.util.Set;
 import java.util.function.Consumer;
 import javax.sql.DataSource;
-import trypact.Envelope;
-import trypact.Transactions;
-import trypact.internal.Router;
+import trypact.internal.jdbc.Router;
+import trypact.participant.Envelope;
+import trypact.participant.LocalTransactions;
 
 /** A live view of a router's targets, whose transactions select their tenant before they begin. */
-final class SpringTenants<K> extends AbstractMap<String, Transactions> {
+final class SpringTenants<K> extends AbstractMap<String, LocalTransactions> {
   private final SpringTransactions transactions;
   private final Router router;
   private final Consumer<K> select;
@@ -25,13 +25,13 @@ final class SpringTenants<K> extends AbstractMap<String, Transactions> {
     if (router == null) {
       throw new IllegalArgumentException(
           "tenants needs an AbstractRoutingDataSource, or the DynamicRoutingDataSource of MyBatis-Plus;"
-              + " otherwise pass a map of Transactions");
+              + " otherwise pass a map of LocalTransactions");
     }
   }
 
   @Override
-  public Set<Entry<String, Transactions>> entrySet() {
-    var tenants = new HashMap<String, Transactions>();
+  public Set<Entry<String, LocalTransactions>> entrySet() {
+    var tenants = new HashMap<String, LocalTransactions>();
     router.keys().forEach(key -> tenants.put("" + key, new Tenant(key)));
     return tenants.entrySet();
   }
@@ -54,7 +54,7 @@ final class SpringTenants<K> extends AbstractMap<String, Transactions> {
     }
   }
 
-  private final class Tenant implements Transactions {
+  private final class Tenant implements LocalTransactions {
     private final Object key;
 
     Tenant(Object key) {

@@ -13,16 +13,16 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
-import trypact.Envelope;
-import trypact.Participant;
-import trypact.Transactions;
-import trypact.internal.Router;
+import trypact.internal.jdbc.Router;
+import trypact.participant.Envelope;
+import trypact.participant.LocalTransactions;
+import trypact.participant.Participant;
 
 /**
  * Local transactions of the application's transaction manager, which JdbcTemplate, JPA, MyBatis and
  * {@code @Transactional} methods join. Every exception rolls back, even a checked one.
  */
-public final class SpringTransactions implements Transactions {
+public final class SpringTransactions implements LocalTransactions {
   private static final Function<Envelope, TransactionDefinition> DEFAULTS = call -> null;
 
   private final PlatformTransactionManager manager;
@@ -61,7 +61,7 @@ public final class SpringTransactions implements Transactions {
    * @param select sets the router's lookup key for this thread
    * @param clear removes that key
    */
-  public <K> Map<String, Transactions> tenants(Consumer<K> select, Runnable clear) {
+  public <K> Map<String, LocalTransactions> tenants(Consumer<K> select, Runnable clear) {
     return new SpringTenants<>(this, router, select, clear);
   }
 
@@ -105,7 +105,7 @@ public final class SpringTransactions implements Transactions {
 
   @Override
   public <T> T run(Envelope call, Work<T> work) throws Exception {
-    validate(); // The application's own Transactions may wrap this object.
+    validate(); // The application's own LocalTransactions may wrap this object.
     return runSelected(call, work);
   }
 

@@ -26,10 +26,10 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.function.SingletonSupplier;
 import org.springframework.web.servlet.handler.MappedInterceptor;
-import trypact.Client;
-import trypact.Participant;
-import trypact.Services;
+import trypact.client.Client;
+import trypact.client.Services;
 import trypact.feign.PropagatingCapability;
+import trypact.participant.Participant;
 
 /**
  * Gives a Spring Boot application its {@link Client}, the beans that pass transactions on and guard
@@ -79,8 +79,8 @@ public class TrypactAutoConfiguration {
     } else {
       client.token(properties.token == null ? "" : properties.token);
     }
-    if (properties.deadline != null) {
-      client.deadline(properties.deadline);
+    if (properties.requestTimeout != null) {
+      client.requestTimeout(properties.requestTimeout);
     }
     if (properties.sslBundle != null) {
       client.sslContext(sslContext(bundles, TrypactProperties.SSL_BUNDLE, properties.sslBundle));

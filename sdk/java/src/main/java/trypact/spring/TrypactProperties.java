@@ -9,7 +9,7 @@ import java.util.List;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.boot.convert.DurationStyle;
 import org.springframework.core.env.ConfigurableEnvironment;
-import trypact.Services;
+import trypact.client.Services;
 
 /**
  * The properties `trypact.*`, which `spring-configuration-metadata.json` describes for IDEs. A
@@ -19,7 +19,7 @@ final class TrypactProperties {
   static final String URL = "trypact.url";
   static final String TOKEN = "trypact.token";
   static final String TOKEN_FILE = "trypact.token-file";
-  static final String DEADLINE = "trypact.deadline";
+  static final String REQUEST_TIMEOUT = "trypact.request-timeout";
   static final String SSL_BUNDLE = "trypact.ssl-bundle";
   static final String SERVICES = "trypact.services";
   static final String PORT = "trypact.participant.port";
@@ -31,7 +31,7 @@ final class TrypactProperties {
           URL,
           TOKEN,
           TOKEN_FILE,
-          DEADLINE,
+          REQUEST_TIMEOUT,
           SSL_BUNDLE,
           SERVICES,
           PORT,
@@ -39,6 +39,7 @@ final class TrypactProperties {
           PARTICIPANT_SSL_BUNDLE,
           SIGNING_SECRET);
 
+  private static final String OLD_REQUEST_TIMEOUT = "trypact.deadline";
   private static final String ALLOWED_SERVICES =
       "; allowed: the base URLs of the services that receive transactions, such as"
           + " http://storage,https://account:8443, or the word none";
@@ -49,7 +50,7 @@ final class TrypactProperties {
   final URI url;
   final String token;
   final Path tokenFile;
-  final Duration deadline;
+  final Duration requestTimeout;
   final String sslBundle;
   // 0 selects a free port.
   final int port;
@@ -61,12 +62,16 @@ final class TrypactProperties {
 
   /** Throws IllegalStateException for a misspelt, missing, invalid or contradictory property. */
   TrypactProperties(ConfigurableEnvironment environment) {
-    PropertyNames.check(environment, NAMES);
     binder = Binder.get(environment);
+    // PropertyNames would ignore the old name as an environment variable.
+    if (read(OLD_REQUEST_TIMEOUT) != null) {
+      throw invalid(OLD_REQUEST_TIMEOUT, "has been renamed to " + REQUEST_TIMEOUT);
+    }
+    PropertyNames.check(environment, NAMES);
     url = readUrl();
     token = read(TOKEN);
     tokenFile = readTokenFile();
-    deadline = readDeadline();
+    requestTimeout = readRequestTimeout();
     sslBundle = read(SSL_BUNDLE);
     services = readServices();
     port = readPort();
@@ -153,8 +158,8 @@ final class TrypactProperties {
     return file;
   }
 
-  private Duration readDeadline() {
-    String text = read(DEADLINE);
+  private Duration readRequestTimeout() {
+    String text = read(REQUEST_TIMEOUT);
     if (text == null) {
       return null;
     }
@@ -165,7 +170,8 @@ final class TrypactProperties {
         return duration;
       }
     }
-    throw invalid(DEADLINE, "is invalid; allowed: a positive time with its unit, such as 60s");
+    throw invalid(
+        REQUEST_TIMEOUT, "is invalid; allowed: a positive time with its unit, such as 60s");
   }
 
   private int readPort() {

@@ -4,7 +4,7 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionStatus;
-import trypact.internal.Routines;
+import trypact.internal.jdbc.Routines;
 
 /** The writes of one transactional method, from the creation of this object until it is closed. */
 interface Writes {

@@ -2,10 +2,10 @@ package shop.account;
 
 import org.apache.dubbo.config.annotation.DubboService;
 import shop.api.Accounts;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Refusal;
-import trypact.Transaction;
+import trypact.client.Branch;
+import trypact.client.Transaction;
+import trypact.participant.Call;
+import trypact.participant.Refuse;
 
 @DubboService
 public class AccountService implements Accounts {
@@ -24,7 +24,7 @@ public class AccountService implements Accounts {
 
   Call.Accepted take(Call<Debit> call) {
     if (!accounts.take(call.payload())) {
-      throw new Refusal("no_money");
+      throw new Refuse("no_money");
     }
     return call.ok();
   }

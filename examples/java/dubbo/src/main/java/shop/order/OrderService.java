@@ -4,12 +4,13 @@ import java.time.Duration;
 import org.apache.dubbo.config.annotation.DubboReference;
 import org.springframework.stereotype.Service;
 import shop.api.Storage;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Client;
 import trypact.Decision;
-import trypact.Transaction;
-import trypact.TrypactException;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.client.RequestRefused;
+import trypact.client.Transaction;
+import trypact.client.TransactionCancelled;
+import trypact.participant.Call;
 
 @Service
 class OrderService {
@@ -39,9 +40,9 @@ class OrderService {
             storage.sell(order.user(), order.item(), order.count());
             return new Result(Decision.CONFIRM, "");
           });
-    } catch (TrypactException.Cancelled cancelled) {
+    } catch (TransactionCancelled cancelled) {
       return new Result(Decision.CANCEL, cancelled.reason());
-    } catch (TrypactException rejected) {
+    } catch (RequestRefused rejected) {
       throw rejected; // The transaction may not exist, as when the token lacks a scope.
     } catch (RuntimeException failed) {
       var outcome = client.get(xid);

@@ -4,10 +4,10 @@ import org.apache.dubbo.config.annotation.DubboReference;
 import org.apache.dubbo.config.annotation.DubboService;
 import shop.api.Accounts;
 import shop.api.Storage;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Refusal;
-import trypact.Transaction;
+import trypact.client.Branch;
+import trypact.client.Transaction;
+import trypact.participant.Call;
+import trypact.participant.Refuse;
 
 @DubboService
 public class StorageService implements Storage {
@@ -29,7 +29,7 @@ public class StorageService implements Storage {
 
   Call.Accepted hold(Call<Line> call) {
     if (!stock.hold(call.payload())) {
-      throw new Refusal("out_of_stock");
+      throw new Refuse("out_of_stock");
     }
     return call.result(stock.price(call.payload()));
   }

@@ -1,10 +1,10 @@
 package shop.account;
 
 import org.springframework.stereotype.Service;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Refusal;
-import trypact.Transaction;
+import trypact.client.Branch;
+import trypact.client.Transaction;
+import trypact.participant.Call;
+import trypact.participant.Refuse;
 
 @Service
 class AccountService {
@@ -18,7 +18,7 @@ class AccountService {
 
   Call.Accepted freeze(Call<Payment> call) {
     if (!accounts.freeze(call.payload())) {
-      throw new Refusal("no_money");
+      throw new Refuse("no_money");
     }
     return call.ok();
   }

@@ -6,33 +6,37 @@ import org.slf4j.LoggerFactory;
 import org.springframework.http.ResponseEntity;
 import org.springframework.web.bind.annotation.ExceptionHandler;
 import org.springframework.web.bind.annotation.RestControllerAdvice;
-import trypact.OutcomeUnknown;
-import trypact.TrypactException;
+import trypact.client.OutcomeUnknown;
+import trypact.client.RequestRefused;
+import trypact.client.TransactionCancelled;
 
 /** Maps the exceptions of a checkout to HTTP statuses. */
 @RestControllerAdvice
 class ErrorResponses {
   private static final Logger LOG = LoggerFactory.getLogger(ErrorResponses.class);
 
-  @ExceptionHandler({TrypactException.class, OutcomeUnknown.class})
-  ResponseEntity<?> respond(RuntimeException failure) {
-    if (failure instanceof TrypactException.Cancelled cancelled) {
+  @ExceptionHandler
+  ResponseEntity<?> cancelled(TransactionCancelled cancelled) {
+    if (cancelled.code().equals("BRANCH_REFUSED")) {
       return error(409, cancelled.reason());
     }
-    String code = failure instanceof TrypactException rejected ? rejected.code() : "";
-    return switch (code) {
+    LOG.warn("an order has failed", cancelled);
+    return error(409, "cancelled");
+  }
+
+  @ExceptionHandler
+  ResponseEntity<?> refused(RequestRefused refused) {
+    return switch (refused.code()) {
       case "INVALID_ARGUMENT", "LIMIT_EXCEEDED" -> error(400, "invalid");
       case "XID_CONFLICT", "BRANCH_CONFLICT" -> error(422, "key_reused");
-      default -> {
-        LOG.warn("the outcome of an order is unknown", failure);
-        yield error(503, "retry");
-      }
+      default -> unknown(refused); // An earlier request with this key may have succeeded.
     };
   }
 
-  @ExceptionHandler(OrderKey.Invalid.class)
-  ResponseEntity<?> rejectKey() {
-    return error(400, "invalid");
+  @ExceptionHandler(OutcomeUnknown.class)
+  ResponseEntity<?> unknown(RuntimeException failure) {
+    LOG.warn("the outcome of an order is unknown", failure);
+    return error(503, "retry");
   }
 
   static ResponseEntity<?> error(int status, String reason) {

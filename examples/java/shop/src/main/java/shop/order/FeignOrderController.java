@@ -9,11 +9,11 @@ import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RequestHeader;
 import org.springframework.web.bind.annotation.RestController;
 import shop.order.OrderController.Placed;
-import trypact.Branch;
-import trypact.Client;
 import trypact.Decision;
-import trypact.Outcome;
-import trypact.Transaction;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.client.Outcome;
+import trypact.client.Transaction;
 
 /** The alternative to {@link OrderController} for a shop that keeps its Feign calls. */
 @RestController
@@ -39,8 +39,10 @@ class FeignOrderController {
           });
     } catch (FeignException failed) {
       Outcome outcome = client.get(xid);
-      boolean isCancelled = outcome.decision() == Decision.CANCEL;
-      return isCancelled ? error(409, outcome.reason()) : error(503, "retry");
+      if (outcome.decision() != Decision.CANCEL) {
+        return error(503, "retry");
+      }
+      return error(409, outcome.refusedBranchId().isEmpty() ? "cancelled" : outcome.reason());
     }
   }
 }

@@ -2,8 +2,8 @@ package shop.order;
 
 import org.springframework.stereotype.Component;
 import shop.order.Draft.Line;
-import trypact.Call;
-import trypact.Participant;
+import trypact.participant.Call;
+import trypact.participant.Participant;
 import trypact.spring.ParticipantConfigurer;
 
 /** The order as a TCC branch, which only {@link FeignOrderController} needs. */
@@ -28,12 +28,12 @@ class OrderBranch implements ParticipantConfigurer {
     return call.result(id);
   }
 
-  Call.Accepted confirm(Call<Draft> call) throws Exception {
+  Call.Accepted confirm(Call<Draft> call) {
     rows.setStatus(call.tryResult(Long.class), "placed");
     return call.ok();
   }
 
-  Call.Accepted cancel(Call<Draft> call) throws Exception {
+  Call.Accepted cancel(Call<Draft> call) {
     Draft draft = call.payload();
     for (Line line : draft.lines()) {
       // The buyer may have added the item again, and a Cancel must not fail.

@@ -6,9 +6,9 @@ import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RequestHeader;
 import org.springframework.web.bind.annotation.RestController;
 import shop.order.Draft.Line;
-import trypact.Branch;
-import trypact.Client;
-import trypact.Outcome;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.client.Outcome;
 
 /** The checkout. It reads no table, so a duplicate has the same branches after the cart is gone. */
 @RestController

@@ -4,10 +4,10 @@ import java.util.Comparator;
 import java.util.List;
 import org.springframework.stereotype.Service;
 import org.springframework.web.client.RestClient;
-import trypact.Branch;
-import trypact.Call;
-import trypact.Refusal;
-import trypact.Transaction;
+import trypact.client.Branch;
+import trypact.client.Transaction;
+import trypact.participant.Call;
+import trypact.participant.Refuse;
 
 @Service
 class StorageService {
@@ -31,7 +31,7 @@ class StorageService {
   Call.Accepted hold(Call<Reservation> call) {
     for (Line line : call.payload().lines()) {
       if (!stock.hold(line)) {
-        throw new Refusal("out_of_stock");
+        throw new Refuse("out_of_stock");
       }
     }
     return call.ok();

@@ -16,8 +16,8 @@ import org.springframework.test.context.bean.override.mockito.MockitoBean;
 import shop.order.Draft.Line;
 import shop.order.OrderController.Payment;
 import shop.order.OrderController.Reservation;
-import trypact.Branch;
-import trypact.Transaction;
+import trypact.client.Branch;
+import trypact.client.Transaction;
 
 /** Runs the same tests for the checkout through Feign, and those of a pending order. */
 class FeignCheckoutTest extends CheckoutTest {

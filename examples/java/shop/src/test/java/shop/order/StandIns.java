@@ -5,8 +5,8 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.jdbc.core.JdbcTemplate;
 import shop.order.OrderController.Payment;
 import shop.order.OrderController.Reservation;
-import trypact.Call;
-import trypact.Refusal;
+import trypact.participant.Call;
+import trypact.participant.Refuse;
 import trypact.spring.ParticipantConfigurer;
 
 /** Serves the actions of storage and account, so that a test needs neither service. */
@@ -22,7 +22,7 @@ class StandIns {
           Payment.class,
           call -> { // Try
             if (call.payload().cents() > 5000) {
-              throw new Refusal("no_money");
+              throw new Refuse("no_money");
             }
             return call.ok();
           },

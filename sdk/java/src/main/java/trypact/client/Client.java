@@ -1,0 +1,314 @@
+package trypact.client;
+
+import io.micrometer.observation.ObservationRegistry;
+import java.io.IOException;
+import java.net.ProxySelector;
+import java.net.http.HttpClient;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.Objects;
+import java.util.UUID;
+import java.util.concurrent.Executors;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Supplier;
+import java.util.function.UnaryOperator;
+import javax.net.ssl.SSLContext;
+import trypact.Decision;
+import trypact.State;
+import trypact.internal.CallerState;
+import trypact.internal.ClientLink;
+import trypact.internal.Durations;
+import trypact.internal.Json;
+import trypact.internal.Observer;
+import trypact.internal.Payloads;
+
+/**
+ * The connection to the coordinator, and the application's JSON mapper. It starts transactions, and
+ * each {@link trypact.participant.Participant} takes it, so that both ends of a branch use the same
+ * mapper.
+ *
+ * <p>It is thread-safe, and repeats each request with the same xid. Create one for the process.
+ */
+public final class Client extends ClientLink.Holder {
+  /** The settings of a client. Each has the default of {@link Client#Client()}. */
+  public static final class Builder {
+    private String url = System.getenv().getOrDefault("TRYPACT_URL", "http://127.0.0.1:7080");
+    private Supplier<String> token = tokenOfEnvironment();
+    private Duration requestTimeout = Duration.ofSeconds(60);
+    private Payloads payloads = Json.DEFAULT;
+    private Observer observer = Observer.NONE;
+    // It follows no redirect, which could turn a request into a GET whose 200 confirms nothing.
+    private final HttpClient.Builder http =
+        HttpClient.newBuilder()
+            .version(HttpClient.Version.HTTP_1_1)
+            .executor(Executors.newCachedThreadPool(Client::newThread));
+
+    private Builder() {}
+
+    /** Sets the coordinator's address for HTTP, such as "https://coordinator:7080". */
+    public Builder url(String url) {
+      this.url = Objects.requireNonNull(url, "url");
+      return this;
+    }
+
+    public Builder token(String token) {
+      Objects.requireNonNull(token, "token");
+      this.token = () -> token;
+      return this;
+    }
+
+    /** Reads the token from a file for each request, so that the file can be replaced. */
+    public Builder tokenFile(Path file) {
+      token = tokenIn(Objects.requireNonNull(file, "file"), "the token file");
+      return this;
+    }
+
+    /** Sets for how long a request is repeated before it throws {@link OutcomeUnknown}. */
+    public Builder requestTimeout(Duration requestTimeout) {
+      this.requestTimeout = Duration.ofMillis(Durations.toMillis("requestTimeout", requestTimeout));
+      return this;
+    }
+
+    /**
+     * Converts all payloads and results with a copy of the application's mapper. Its naming
+     * strategy, time zone and modules apply, but numbers stay exact, and a missing one is not 0.
+     *
+     * @param mapper an ObjectMapper of Jackson 2 or 3; overloads would need both to compile. A
+     *     Supplier of it is called at the first conversion, and may return null for the default.
+     */
+    public Builder mapper(Object mapper) {
+      payloads = Payloads.of(mapper);
+      return this;
+    }
+
+    /**
+     * Reports transactions, joined calls, handlers and batches to Micrometer. Spring Boot sets the
+     * application's registry.
+     *
+     * @param registry is called for each observation, so the registry may be created after the
+     *     client
+     */
+    public Builder observationRegistry(Supplier<ObservationRegistry> registry) {
+      observer = new MicrometerObserver(Objects.requireNonNull(registry, "registry"));
+      return this;
+    }
+
+    /** Sets the certificates that the client trusts. */
+    public Builder sslContext(SSLContext context) {
+      http.sslContext(context);
+      return this;
+    }
+
+    public Builder proxy(ProxySelector selector) {
+      http.proxy(selector);
+      return this;
+    }
+
+    /** Throws IllegalArgumentException for an invalid URL. Nothing is sent yet. */
+    public Client build() {
+      return new Client(this);
+    }
+  }
+
+  private static final String URL = "https?://[^/?#@\\s]+(/[^?#\\s]*)?";
+  private static final AtomicBoolean MAY_WARN = new AtomicBoolean(true);
+
+  final CoordinatorHttp coordinator;
+  final Payloads payloads;
+  final Observer observer;
+
+  /**
+   * Reads TRYPACT_URL (by default that of `trypact dev`), and TRYPACT_TOKEN_FILE or else
+   * TRYPACT_TOKEN. Repeats requests for 60 s, and maps JSON by Jackson's annotations alone.
+   */
+  public Client() {
+    this(builder());
+  }
+
+  private Client(Builder settings) {
+    this(coordinatorOf(settings), settings.observer);
+  }
+
+  private Client(CoordinatorHttp coordinator, Observer observer) {
+    super(new HttpClientLink(coordinator, observer));
+    this.coordinator = coordinator;
+    this.payloads = coordinator.payloads();
+    this.observer = observer;
+  }
+
+  private static CoordinatorHttp coordinatorOf(Builder settings) {
+    if (!settings.url.matches(URL)) {
+      // Without the URL, which may contain a password.
+      throw new IllegalArgumentException(
+          "the coordinator's URL is invalid; allowed: https://HOST[:PORT][/PATH] or http://...");
+    }
+    String url = settings.url.replaceFirst("/+$", "");
+    return new CoordinatorHttp(
+        url,
+        settings.token,
+        settings.requestTimeout,
+        settings.http.build(),
+        settings.payloads,
+        null);
+  }
+
+  public static Builder builder() {
+    return new Builder();
+  }
+
+  /** A thread would inherit the class loader of a request, and Tomcat would report it as a leak. */
+  private static Thread newThread(Runnable task) {
+    var thread = new Thread(null, task, "trypact-client", 0, false);
+    thread.setDaemon(true);
+    thread.setContextClassLoader(Client.class.getClassLoader());
+    return thread;
+  }
+
+  private static Supplier<String> tokenOfEnvironment() {
+    String file = System.getenv().getOrDefault("TRYPACT_TOKEN_FILE", "");
+    return file.isEmpty()
+        ? () -> System.getenv().getOrDefault("TRYPACT_TOKEN", "")
+        : tokenIn(Path.of(file), "TRYPACT_TOKEN_FILE");
+  }
+
+  private static Supplier<String> tokenIn(Path file, String setting) {
+    return () -> {
+      try {
+        return Files.readString(file);
+      } catch (IOException error) {
+        throw new RequestRefused(
+            "", "UNAUTHENTICATED", setting + ": " + error + "; allowed: a readable file");
+      }
+    };
+  }
+
+  /** Returns a transaction with a random xid. Nothing is sent yet. */
+  public Transaction transaction(String name) {
+    return transaction(name, UUID.randomUUID().toString());
+  }
+
+  /** Returns a transaction with an xid of the caller, which is its idempotency key. */
+  public Transaction transaction(String name, String xid) {
+    return new Transaction(this, name, xid);
+  }
+
+  /** Returns the current state of a transaction. */
+  public Outcome get(String xid) {
+    return new Outcome(coordinator.sendWithRetries("GET", xid, "", null, "xid"), payloads);
+  }
+
+  /**
+   * Returns the xid for an operation that may be tried again after a Cancel: the first of `key`,
+   * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
+   *
+   * <p>Before it returns the xid of a new attempt, it waits for the Cancels of the previous one,
+   * which could otherwise undo the new attempt's work.
+   *
+   * @throws RequestRefused INVALID_ARGUMENT if the key is empty or ends in {@code ~NUMBER}
+   * @throws RequestRefused PARTICIPANT_UNAVAILABLE, with the previous xid, if a Cancel is stuck or
+   *     has not finished within the client's request timeout. Retry later.
+   */
+  public String attempt(String key) {
+    if (key.isEmpty()) {
+      throw new RequestRefused("", "INVALID_ARGUMENT", "the idempotency key must not be empty");
+    }
+    // Such a key would start a second series of attempts, and each series could confirm one.
+    if (key.matches(".*~\\d+")) {
+      throw new RequestRefused(
+          "",
+          "INVALID_ARGUMENT",
+          key + " is the xid of an attempt; pass a key that does not end in ~NUMBER");
+    }
+    Outcome previous = null;
+    for (int number = 1; ; number++) {
+      String xid = number == 1 ? key : key + "~" + number;
+      Outcome found = find(xid);
+      if (found == null && previous != null && previous.state() != State.CANCELLED) {
+        awaitCancels(previous.xid());
+      }
+      if (found == null || found.decision() != Decision.CANCEL) {
+        return xid;
+      }
+      previous = found;
+    }
+  }
+
+  /** Returns the current state of a transaction, or null if it was not started. */
+  private Outcome find(String xid) {
+    try {
+      return get(xid);
+    } catch (TrypactException error) {
+      if (error.code().equals("UNKNOWN_TRANSACTION")) {
+        return null;
+      }
+      throw error;
+    }
+  }
+
+  /** Waits until a cancelled transaction has settled. Its rollback has no other effect. */
+  private void awaitCancels(String xid) {
+    try {
+      var body = Json.MAPPER.createObjectNode();
+      coordinator.sendWithRetries("POST", xid, "/rollback?until=settled", body, "xid");
+    } catch (OutcomeUnknown unknown) {
+      String detail =
+          "the previous attempt %1$s is still being cancelled, so no new attempt was started;"
+              + " retry later, or see `trypact tx explain %1$s`";
+      var error = new RequestRefused(xid, "PARTICIPANT_UNAVAILABLE", detail.formatted(xid));
+      error.initCause(unknown.getCause());
+      throw error;
+    }
+  }
+
+  /**
+   * Runs a block in the transaction of an incoming request, for a server without a filter that uses
+   * {@link IncomingCall}. An exception cancels the transaction if the block has added to it.
+   * Respond only after this method has returned.
+   *
+   * <p>If the thread has already joined this call, as behind such a filter, the block continues
+   * that run, and the call ends with the request.
+   *
+   * @param headers returns the value of a header, or null
+   * @throws RequestRefused NO_TRANSACTION if the request carries none
+   */
+  public <R, E extends Exception> R join(
+      UnaryOperator<String> headers, ActiveTransaction.Block<R, E> block) throws E {
+    JoinedCall call = JoinedCall.of(this, headers);
+    if (call == null) {
+      throw new RequestRefused(
+          "", "NO_TRANSACTION", "the request has no transaction; the caller must propagate one");
+    }
+    // Two runs for one request would give the same ids to different calls.
+    if (ThreadScope.get().transaction() instanceof JoinedCall outer && outer.isSameCall(call)) {
+      outer.markUsed();
+      return runJoined(outer, block);
+    }
+    call.startSpan();
+    R value = runJoined(call, block);
+    call.complete();
+    return value;
+  }
+
+  private static <R, E extends Exception> R runJoined(
+      JoinedCall call, ActiveTransaction.Block<R, E> block) throws E {
+    try (var bound = new ThreadScope(call, false, call.traceParent).bind(call.span)) {
+      return block.run(call);
+    } catch (Exception error) {
+      call.fail(error);
+      throw error;
+    }
+  }
+
+  /** Warns once in a process if a decision is requested inside an open transaction of Spring. */
+  static void warnInsideLocalTransaction() {
+    if (CallerState.CURRENT.isInLocalTransaction() && MAY_WARN.getAndSet(false)) {
+      System.getLogger("trypact")
+          .log(
+              System.Logger.Level.WARNING,
+              "a decision is requested inside an open transaction of Spring, whose rollback would"
+                  + " not undo it; write your rows in a branch, as in docs/how-to/own-rows.md",
+              new Throwable("the decision is requested here"));
+    }
+  }
+}

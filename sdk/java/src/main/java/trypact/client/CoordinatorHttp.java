@@ -1,0 +1,182 @@
+package trypact.client;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.io.IOException;
+import java.net.URI;
+import java.net.URLEncoder;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.time.Duration;
+import java.util.Collections;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Supplier;
+import trypact.internal.ClientLink.Answer;
+import trypact.internal.Json;
+import trypact.internal.Payloads;
+import trypact.internal.Span;
+
+/**
+ * Sends requests to the coordinator. It runs on the calling thread and on the threads of its own
+ * HTTP client, so that a pool which the application has exhausted cannot delay it.
+ *
+ * @param timeout how long a request is retried
+ * @param payloads decodes the results in the outcome of a cancelled transaction
+ * @param traceParent null if there is none
+ */
+record CoordinatorHttp(
+    String url,
+    Supplier<String> token,
+    Duration timeout,
+    HttpClient http,
+    Payloads payloads,
+    String traceParent) {
+
+  // With the revision of the protocol, a coordinator rejects requests that it could misunderstand.
+  private static final int REVISION = 1;
+  private static final long SECOND_NS = 1_000_000_000;
+  // The coordinator answers within 20 s, so after this time the connection is probably dead.
+  private static final long ATTEMPT_NS = 30 * SECOND_NS;
+  private static final Duration BRIEF = Duration.ofSeconds(5);
+  private static final Set<String> CANCELLED =
+      Set.of("BRANCH_REFUSED", "TRANSACTION_CANCELLED", "TRANSACTION_FAILED", "ALREADY_CANCELLED");
+  // Other rejections, such as that of an expired token, do not show what an earlier attempt did.
+  private static final Set<String> FINAL =
+      Set.of(
+          "XID_CONFLICT",
+          "BRANCH_CONFLICT",
+          "ALREADY_CONFIRMED",
+          "CALL_NOT_JOINED",
+          "PARTICIPANT_MISSING");
+
+  /** Returns a sender for a request that only saves time, and should not delay its caller. */
+  CoordinatorHttp brief() {
+    return new CoordinatorHttp(
+        url, token, Collections.min(List.of(timeout, BRIEF)), http, payloads, null);
+  }
+
+  CoordinatorHttp traced(String traceParent) {
+    return new CoordinatorHttp(url, token, timeout, http, payloads, traceParent);
+  }
+
+  static String escape(String segment) {
+    return URLEncoder.encode(segment, UTF_8).replace("+", "%20");
+  }
+
+  /** Cuts a reason to the coordinator's limit of 1 KiB, without characters that it rejects. */
+  static String shorten(String reason) {
+    String start = reason.substring(0, Math.min(reason.length(), 300));
+    return start.replaceAll("[\\x00\\p{Cs}]", "?");
+  }
+
+  /**
+   * Sends a request about a transaction until it gets a final answer.
+   *
+   * @param expected a field of the successful answer
+   */
+  JsonNode sendWithRetries(String method, String xid, String path, JsonNode body, String expected) {
+    HttpRequest request = request(method, "transactions/" + escape(xid) + path, body);
+    long end = System.nanoTime() + timeout.toNanos();
+    boolean mayHaveRun = false;
+    try {
+      for (long backoff = SECOND_NS / 20; ; backoff = Math.min(2 * backoff, 2 * SECOND_NS)) {
+        long pause = ThreadLocalRandom.current().nextLong(backoff / 2, backoff);
+        Exception last;
+        try {
+          Answer answer = send(request, Math.min(ATTEMPT_NS, end - System.nanoTime()));
+          int status = answer.status();
+          pause += answer.retryAfter().toNanos();
+          if (status == 200 && answer.body().has(expected)) {
+            return answer.body();
+          }
+          // The settlement may need an operator, so a repetition would only delay the caller.
+          if (status == 202 && answer.body().path("stuck_after_decision").asBoolean()) {
+            var stuck = new IOException("the transaction is decided, but stuck and not settled");
+            throw new OutcomeUnknown(xid, url, stuck);
+          }
+          if (status < 400 || !answer.body().has("code")) {
+            throw new IOException("status " + status + " without a final answer");
+          }
+          TrypactException error = errorOf(xid, answer.body());
+          if (error instanceof TransactionCancelled || FINAL.contains(error.code())) {
+            throw error;
+          }
+          // Waiting for a participant that is down would hold the reservations of other branches.
+          boolean isDown = error.code().equals("PARTICIPANT_UNAVAILABLE");
+          if (isDown || (status < 500 && status != 429 && status != 408)) {
+            throw mayHaveRun && body != null ? new OutcomeUnknown(xid, url, error) : error;
+          }
+          mayHaveRun |= status >= 500;
+          last = error;
+        } catch (IOException error) {
+          mayHaveRun = true;
+          last = error;
+        }
+        if (pause >= end - System.nanoTime()) {
+          throw mayHaveRun ? new OutcomeUnknown(xid, url, last) : (TrypactException) last;
+        }
+        NANOSECONDS.sleep(pause);
+      }
+    } catch (InterruptedException error) {
+      Thread.currentThread().interrupt();
+      throw new OutcomeUnknown(xid, url, error);
+    }
+  }
+
+  /** Returns a request for a path below `/v1/`, with the current token. The body may be null. */
+  HttpRequest request(String method, String path, JsonNode body) {
+    String revision = (path.contains("?") ? "&" : "?") + "revision=" + REVISION;
+    var request = HttpRequest.newBuilder(URI.create(url + "/v1/" + path + revision));
+    String bearer = token.get().strip();
+    if (!bearer.isEmpty()) {
+      request.header("authorization", "Bearer " + bearer);
+    }
+    if (traceParent != null) {
+      request.header(Span.TRACE_PARENT, traceParent);
+    }
+    if (body == null) {
+      return request.method(method, HttpRequest.BodyPublishers.noBody()).build();
+    }
+    request.header("content-type", "application/json");
+    return request.method(method, HttpRequest.BodyPublishers.ofString(body.toString())).build();
+  }
+
+  /**
+   * Sends a request once. It avoids `sendAsync`, whose result needs a thread of the common pool.
+   *
+   * @throws IOException if the whole response does not arrive in time, or is not the coordinator's
+   */
+  Answer send(HttpRequest request, long timeoutNs) throws IOException, InterruptedException {
+    long end = System.nanoTime() + timeoutNs;
+    var timed = HttpRequest.newBuilder(request, (name, value) -> true);
+    // This timeout ends with the headers, so the body has its own.
+    timed.timeout(Duration.ofNanos(Math.max(1, timeoutNs)));
+    HttpResponse<ResponseBody> response = http.send(timed.build(), head -> new ResponseBody());
+    byte[] body = response.body().await(end - System.nanoTime());
+
+    int status = response.statusCode();
+    String type = response.headers().firstValue("content-type").orElse("");
+    if (!type.startsWith(status < 300 ? "application/json" : "application/problem+json")) {
+      throw new IOException("status " + status + " with the content type " + type);
+    }
+    String delay = response.headers().firstValue("retry-after").orElse("");
+    long delaySeconds = delay.matches("\\d{1,6}") ? Long.parseLong(delay) : 0;
+    return new Answer(status, Json.MAPPER.readTree(body), Duration.ofSeconds(delaySeconds));
+  }
+
+  private TrypactException errorOf(String xid, JsonNode problem) {
+    String code = problem.path("code").asText();
+    String detail = problem.path("detail").asText();
+    if (!CANCELLED.contains(code)) {
+      return new RequestRefused(xid, code, detail);
+    }
+    JsonNode fields = problem.get("transaction");
+    Outcome outcome = fields == null ? null : new Outcome(fields, payloads);
+    return new TransactionCancelled(xid, code, detail, problem.path("reason").asText(), outcome);
+  }
+}

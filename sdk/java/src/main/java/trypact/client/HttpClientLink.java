@@ -1,0 +1,43 @@
+package trypact.client;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.io.IOException;
+import trypact.internal.Bound;
+import trypact.internal.ClientLink;
+import trypact.internal.Observer;
+import trypact.internal.Payloads;
+
+/** Gives a participant access to its client's connection, mapper and observer. */
+record HttpClientLink(CoordinatorHttp coordinator, Observer observer) implements ClientLink {
+  @Override
+  public String coordinatorUrl() {
+    return coordinator.url();
+  }
+
+  @Override
+  public Payloads payloads() {
+    return coordinator.payloads();
+  }
+
+  @Override
+  public Bound bindHandler(String traceParent) {
+    return new ThreadScope(null, true, traceParent).bind();
+  }
+
+  @Override
+  public void report(String xid, String branchId, JsonNode answer) {
+    String path = "/branches/" + CoordinatorHttp.escape(branchId) + "/report";
+    coordinator.brief().sendWithRetries("POST", xid, path, answer, "accepted");
+  }
+
+  @Override
+  public Answer send(String method, String path, JsonNode body, long timeoutNs)
+      throws IOException, InterruptedException {
+    return coordinator.send(coordinator.request(method, path, body), timeoutNs);
+  }
+
+  @Override
+  public RequestRefused requestRefused(String code, String detail) {
+    return new RequestRefused("", code, detail);
+  }
+}

@@ -1,0 +1,402 @@
+package trypact.client;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Objects;
+import java.util.function.Supplier;
+import trypact.internal.Durations;
+import trypact.internal.Json;
+import trypact.internal.Span;
+
+/** A transaction of an initiator: one-shot with {@link #execute}, interactive with {@link #run}. */
+public final class Transaction extends ActiveTransaction implements AutoCloseable {
+  /** Code with a value. */
+  @FunctionalInterface
+  public interface Code<R, E extends Throwable> {
+    R run() throws E;
+  }
+
+  /** Code without a value. */
+  @FunctionalInterface
+  public interface VoidCode<E extends Throwable> {
+    void run() throws E;
+  }
+
+  private static final String DECLARE =
+      "declare the participants that the block needs, as in"
+          + " client.transaction(...).requires(\"account\", \"storage\"), or none with requires()";
+
+  private final ObjectNode options;
+  private final List<ObjectNode> deliveries = new ArrayList<>();
+  private ActiveTransaction enclosing = ThreadScope.get().transaction();
+  private boolean isStarted;
+  // The requests that have or may have begun the transaction. A rejected request does not count,
+  // because the xid may belong to a transaction with other content, which a rollback would cancel.
+  private int possibleBegins;
+  private boolean isEnding;
+  private boolean hasExplicitTraceParent;
+  // The exception that has left `run`, or null.
+  private Exception failure;
+
+  Transaction(Client client, String name, String xid) {
+    super(client, xid, "");
+    this.options = Json.MAPPER.createObjectNode().put("name", name);
+  }
+
+  /**
+   * Returns the transaction of the enclosing {@link #run}, or that of the incoming request, which
+   * thereby joins it.
+   *
+   * @throws RequestRefused NO_TRANSACTION if there is none, so that no work runs without it
+   */
+  public static ActiveTransaction current() {
+    ThreadScope scope = ThreadScope.get();
+    scope.rejectHandler();
+    if (scope.transaction() == null) {
+      throw new RequestRefused(
+          "",
+          "NO_TRANSACTION",
+          "this thread has no transaction. The caller needs Transaction.run and a propagating"
+              + " client that lists this service, as in trypact.services. This service needs a"
+              + " joining filter, and another thread transaction.within");
+    }
+    scope.transaction().markUsed();
+    return scope.transaction();
+  }
+
+  /**
+   * Runs code whose calls carry no transaction. Calls to a service that does not join need this,
+   * and so do calls from a handler.
+   */
+  public static <R, E extends Throwable> R outside(Code<R, E> code) throws E {
+    try (var bound = new ThreadScope(null, false, ThreadScope.get().traceParent()).bind()) {
+      return code.run();
+    }
+  }
+
+  public static <E extends Throwable> void outside(VoidCode<E> code) throws E {
+    outside(returningNull(code));
+  }
+
+  /**
+   * Runs code whose calls may fail without preventing the commit, unless they leave branches. Their
+   * exceptions are still thrown, and the service of a successful call must still join.
+   */
+  public static <R, E extends Throwable> R optional(Code<R, E> code) throws E {
+    ThreadScope scope = ThreadScope.get();
+    if (scope.explicitId() != null) {
+      scope.explicitId().markOptional();
+    }
+    try (var bound = scope.withOptional(true).bind()) {
+      return code.run();
+    }
+  }
+
+  public static <E extends Throwable> void optional(VoidCode<E> code) throws E {
+    optional(returningNull(code));
+  }
+
+  /**
+   * Runs code that makes exactly one propagating call, and gives that call an id instead of a
+   * number. Calls with the same id are one call and its repetitions. A second call in the code
+   * throws, unless it is made {@link #outside}.
+   *
+   * @param id visible ASCII characters without a slash
+   */
+  public static <R, E extends Throwable> R withCallId(String id, Code<R, E> code) throws E {
+    var explicit = new ExplicitId(id);
+    ThreadScope scope = ThreadScope.get();
+    R value;
+    try (var bound = scope.with(explicit).bind()) {
+      value = code.run();
+    }
+    // A call on another thread has got a number, so its repetition would count as a second call.
+    if (scope.transaction() != null && !scope.isOptional() && explicit.lacksCall()) {
+      scope
+          .transaction()
+          .preventCommit(
+              "the block of withCallId(\"%s\") has made no propagating call on its thread"
+                  .formatted(id));
+    }
+    return value;
+  }
+
+  public static <E extends Throwable> void withCallId(String id, VoidCode<E> code) throws E {
+    withCallId(id, returningNull(code));
+  }
+
+  private static <E extends Throwable> Code<Void, E> returningNull(VoidCode<E> code) {
+    return () -> {
+      code.run();
+      return null;
+    };
+  }
+
+  /**
+   * Declares the participants, such as "account", or actions, such as "account.debit", that the
+   * block needs. It commits only if each has a tcc or saga branch of this run, in any service;
+   * otherwise it is cancelled, and throws PARTICIPANT_MISSING.
+   *
+   * <p>A block that propagates a call, or that ends without a branch, needs a declaration, because
+   * a circuit breaker or another thread can hide a call from this library. The list may be empty.
+   */
+  public Transaction requires(String... names) {
+    require(names);
+    return this;
+  }
+
+  /** Sets the time after which the coordinator cancels the transaction unless it is decided. */
+  public synchronized Transaction timeout(Duration timeout) {
+    optionsFor("timeout").put("timeout_ms", Durations.toMillis("timeout", timeout));
+    return this;
+  }
+
+  /** Adds a label, by which operators can search for the transaction. */
+  public synchronized Transaction label(String name, String value) {
+    optionsFor("a label").withObject("/labels").put(name, value);
+    return this;
+  }
+
+  /**
+   * Adds an entry that each handler receives in {@link trypact.participant.Call#metadata}, such as
+   * the tenant.
+   */
+  public synchronized Transaction metadata(String name, String value) {
+    optionsFor("metadata").withObject("/metadata").put(name, value);
+    return this;
+  }
+
+  /**
+   * Sets the W3C traceparent; by default that of the transaction's span, or without a tracer that
+   * of the request or the handler's call.
+   */
+  public Transaction traceParent(String traceParent) {
+    this.traceParent = traceParent;
+    hasExplicitTraceParent = true;
+    return this;
+  }
+
+  /** Permits this transaction inside the current one, whose rollback will not undo it. */
+  public Transaction independent() {
+    enclosing = null;
+    return this;
+  }
+
+  private ObjectNode optionsFor(String option) {
+    if (possibleBegins > 0) {
+      throw new IllegalStateException(option + " must be set before the first branch");
+    }
+    return options;
+  }
+
+  /** Runs the branches as a one-shot transaction, and returns only if it is confirmed. */
+  public Outcome execute(Branch... branches) {
+    if (branches.length == 0 || !isEmpty()) {
+      throw new IllegalArgumentException("pass all branches to execute, and at least one");
+    }
+    if (isDeclared()) {
+      throw new IllegalStateException(
+          "requires applies only to a block, because execute has all its branches; remove it");
+    }
+    if (!Arrays.stream(branches).allMatch(Branch::isDelivery)) {
+      requireMayWait(branches);
+    }
+    Client.warnInsideLocalTransaction();
+    var fields = Branch.encodeAll(branches, client.payloads);
+    rejectNesting();
+    ObjectNode body = options.deepCopy().putPOJO("branches", fields);
+    startSpan();
+    return decide(() -> put("", body, "xid"));
+  }
+
+  /**
+   * Runs a block as the {@link #current} transaction, which propagating clients pass on. It commits
+   * if the block returns, and rolls back if the block throws.
+   *
+   * @return the block's value, and only if the transaction is confirmed
+   */
+  public <R, E extends Exception> R run(Block<R, E> block) throws E {
+    ensureSpan();
+    try (this) {
+      try (var bound = ThreadScope.get().withOptional(false).bind()) {
+        R value = within(block);
+        commit();
+        return value;
+      } catch (Exception error) {
+        failure = error;
+        throw error;
+      }
+    }
+  }
+
+  /** Confirms the transaction with further messages; returns only if it is confirmed. */
+  public synchronized Outcome commit(Branch... messages) {
+    Arrays.stream(messages).forEach(this::add);
+    // The commit waits for the Confirms, but not for the deliveries.
+    if (branchIds.size() > deliveries.size() || hasSuccessfulCalls()) {
+      requireMayWait();
+    }
+    Client.warnInsideLocalTransaction();
+    end();
+    if (!isDeclared() && branchIds.isEmpty()) {
+      preventCommit("the block has no branch; " + DECLARE);
+    }
+    ObjectNode body = completedWork().putPOJO("deliveries", deliveries);
+    start();
+    isEnding = true;
+    try {
+      return decide(
+          () -> client.coordinator.sendWithRetries("POST", xid(), "/commit", body, "xid"));
+    } catch (TrypactException rejected) {
+      isEnding = rejected instanceof TransactionCancelled;
+      throw rejected;
+    }
+  }
+
+  /** Cancels the interactive transaction. */
+  public Outcome rollback(String reason) {
+    return rollback(client.coordinator, reason);
+  }
+
+  /** Cancels an interactive transaction, unless a commit or a rollback may have decided it. */
+  @Override
+  public synchronized void close() {
+    end();
+    if (possibleBegins > 0 && !isEnding) {
+      String reason = Objects.toString(failure, "the initiator has not committed");
+      rollback(client.coordinator.brief(), reason);
+    }
+    TransactionResult.ofError(failure).end(span, failure);
+  }
+
+  private synchronized Outcome rollback(CoordinatorHttp sender, String reason) {
+    end();
+    isEnding = true;
+    ObjectNode body = Json.MAPPER.createObjectNode().put("reason", CoordinatorHttp.shorten(reason));
+    return decide(() -> sender.sendWithRetries("POST", xid(), "/rollback", body, "xid"));
+  }
+
+  /** Sends a request for the decision, and ends the span with its result. */
+  private Outcome decide(Supplier<JsonNode> request) {
+    try {
+      JsonNode answer = request.get();
+      TransactionResult.ofAnswer(answer).end(span, failure);
+      return new Outcome(answer, client.payloads);
+    } catch (RuntimeException error) {
+      TransactionResult.ofError(error).end(span, error);
+      throw error;
+    }
+  }
+
+  private synchronized void ensureSpan() {
+    if (span == Span.NONE) {
+      startSpan();
+    }
+  }
+
+  private void startSpan() {
+    span = client.observer.transaction(options.path("name").asText(), xid());
+    if (!hasExplicitTraceParent && span.traceParent() != null) {
+      traceParent = span.traceParent();
+    }
+  }
+
+  @Override
+  synchronized void checkCall(String name) {
+    super.checkCall(name);
+    if (!isDeclared()) {
+      throw reject("the block propagates the call %s; %s".formatted(name, DECLARE));
+    }
+  }
+
+  @Override
+  synchronized void start() {
+    if (!isStarted) {
+      begin(options);
+    }
+  }
+
+  /** Each Try carries the options until a response arrives, because any of them may be first. */
+  @Override
+  JsonNode sendTry(String path, ObjectNode body) {
+    synchronized (this) {
+      // After the end of the block, no rollback would cancel a transaction that this Try begins.
+      requireOpen();
+      if (!isStarted) {
+        countBegin();
+        body.set("begin", options.deepCopy());
+      }
+    }
+    return body.has("begin") ? sendBegin(path, body, "result") : put(path, body, "result");
+  }
+
+  @Override
+  synchronized void addDelivery(ObjectNode delivery) {
+    requireOpen();
+    String id = delivery.path("id").asText(Branch.freeId(Branch.verbOf(delivery), branchIds));
+    if (branchIds.contains(id)) {
+      throw new IllegalArgumentException("the id " + id + " is in use");
+    }
+    delivery.put("id", id);
+    if (!delivery.path("on").asText("confirm").equals("confirm")) {
+      begin(options.deepCopy().putPOJO("deliveries", List.of(delivery)));
+    }
+    // A failed request leaves the id free, because a retry with another id could deliver twice.
+    branchIds.add(id);
+    deliveries.add(delivery);
+  }
+
+  private void begin(ObjectNode body) {
+    countBegin();
+    sendBegin("", body, "xid");
+  }
+
+  private void countBegin() {
+    rejectNesting();
+    ensureSpan();
+    possibleBegins++;
+  }
+
+  private JsonNode sendBegin(String path, ObjectNode body, String expected) {
+    try {
+      JsonNode answer = put(path, body, expected);
+      synchronized (this) {
+        secret = answer.path("secret").asText(secret);
+        isStarted = true;
+      }
+      return answer;
+    } catch (TrypactException rejected) {
+      synchronized (this) {
+        possibleBegins--;
+      }
+      throw rejected;
+    }
+  }
+
+  private JsonNode put(String path, ObjectNode body, String expected) {
+    try {
+      return client
+          .coordinator
+          .traced(traceParent)
+          .sendWithRetries("PUT", xid(), path, body, expected);
+    } catch (TransactionCancelled cancelled) {
+      // The block may catch this exception, and no rollback follows a refused first Try.
+      TransactionResult.ofError(cancelled).end(span, cancelled);
+      throw cancelled;
+    }
+  }
+
+  private void rejectNesting() {
+    // Spring's and Seata's annotations would join here, so that is what most callers expect.
+    if (enclosing != null) {
+      throw new IllegalStateException(
+          "this code already runs in the transaction %s, whose rollback would not undo a second one;"
+                  .formatted(enclosing.xid())
+              + " add the branches to Transaction.current(), or call independent() first");
+    }
+  }
+}

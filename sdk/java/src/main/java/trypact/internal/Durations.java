@@ -1,0 +1,16 @@
+package trypact.internal;
+
+import java.time.Duration;
+
+/** Converts durations to the milliseconds of the protocol. */
+public final class Durations {
+  private Durations() {}
+
+  /** Rounds up, because 0 selects the coordinator's default. Throws for a negative duration. */
+  public static long toMillis(String name, Duration duration) {
+    if (duration.isNegative()) {
+      throw new IllegalArgumentException(name + " is " + duration + "; allowed: at least zero");
+    }
+    return duration.plusNanos(999_999).toMillis();
+  }
+}

@@ -1,0 +1,202 @@
+package trypact.internal;
+
+import com.fasterxml.jackson.core.JsonParser;
+import com.fasterxml.jackson.core.JsonProcessingException;
+import com.fasterxml.jackson.core.JsonToken;
+import com.fasterxml.jackson.databind.BeanDescription;
+import com.fasterxml.jackson.databind.DeserializationConfig;
+import com.fasterxml.jackson.databind.DeserializationContext;
+import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.databind.JsonDeserializer;
+import com.fasterxml.jackson.databind.JsonMappingException;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.SerializationFeature;
+import com.fasterxml.jackson.databind.annotation.JsonSerialize;
+import com.fasterxml.jackson.databind.cfg.JsonNodeFeature;
+import com.fasterxml.jackson.databind.cfg.PackageVersion;
+import com.fasterxml.jackson.databind.deser.BeanDeserializerBase;
+import com.fasterxml.jackson.databind.deser.BeanDeserializerModifier;
+import com.fasterxml.jackson.databind.deser.SettableBeanProperty;
+import com.fasterxml.jackson.databind.deser.std.DelegatingDeserializer;
+import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
+import com.fasterxml.jackson.databind.module.SimpleModule;
+import com.fasterxml.jackson.databind.util.NameTransformer;
+import com.fasterxml.jackson.databind.util.StdConverter;
+import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
+import java.io.IOException;
+import java.sql.Timestamp;
+import java.util.ArrayList;
+import java.util.Set;
+import java.util.TreeSet;
+import java.util.stream.Stream;
+
+/** JSON with Jackson 2, whose defaults would turn 5.9 cents into 5, and missing cents into 0. */
+public final class Json implements Payloads {
+  static {
+    if (PackageVersion.VERSION.getMinorVersion() < 15) {
+      throw new LinkageError(
+          "trypact needs Jackson 2.15 or later, but the application has %s; in Spring Boot, set the"
+                  .formatted(PackageVersion.VERSION)
+              + " property jackson-bom.version");
+    }
+  }
+
+  // For the fields of the protocol, and for payloads if the application has no mapper.
+  public static final ObjectMapper MAPPER =
+      exact(
+          new ObjectMapper()
+              .registerModule(new JavaTimeModule())
+              .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
+              .disable(DeserializationFeature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE)
+              .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS));
+
+  public static final Json DEFAULT = new Json(MAPPER);
+
+  private final ObjectMapper mapper;
+
+  Json(ObjectMapper original) {
+    var checks = new SimpleModule("trypact").setDeserializerModifier(new Checks());
+    mapper = exact(new Copy(original)).registerModule(checks);
+  }
+
+  private static ObjectMapper exact(ObjectMapper mapper) {
+    return mapper
+        .addMixIn(Timestamp.class, ExactTimestamp.class)
+        .enable(DeserializationFeature.USE_BIG_DECIMAL_FOR_FLOATS)
+        .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
+        .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
+        .configure(JsonNodeFeature.STRIP_TRAILING_BIGDECIMAL_ZEROES, false);
+  }
+
+  @Override
+  public <P> P payload(String body, Class<P> type) throws IOException {
+    try {
+      return mapper.readerFor(type).at("/payload").readValue(body);
+    } catch (InvalidDefinitionException error) {
+      throw error; // The fault is in the class, so a retry after a deployment can succeed.
+    } catch (JsonMappingException error) {
+      throw new Mismatch(
+          error.getPath().stream().map(at -> Mismatch.step(at.getIndex(), at.getFieldName())),
+          error);
+    } catch (JsonProcessingException | NumberFormatException error) {
+      throw new Mismatch(Stream.empty(), error);
+    }
+  }
+
+  @Override
+  public String write(Object value) throws IOException {
+    return Payloads.withEscapedSurrogates(mapper.writeValueAsString(value));
+  }
+
+  /** ObjectMapper.copy throws for an application's subclass that only has settings. */
+  @SuppressWarnings("serial")
+  private static final class Copy extends ObjectMapper {
+    Copy(ObjectMapper original) {
+      super(original);
+    }
+  }
+
+  /** Checks each timestamp before it is written. It is also the mix-in that selects this check. */
+  @JsonSerialize(converter = ExactTimestamp.class)
+  static final class ExactTimestamp extends StdConverter<Timestamp, Timestamp> {
+    @Override
+    public Timestamp convert(Timestamp timestamp) {
+      return Times.requireMilliseconds(timestamp);
+    }
+  }
+
+  @SuppressWarnings("serial")
+  private static final class Checks extends BeanDeserializerModifier {
+    @Override
+    public JsonDeserializer<?> modifyDeserializer(
+        DeserializationConfig config, BeanDescription bean, JsonDeserializer<?> reader) {
+      boolean isChecked =
+          reader instanceof BeanDeserializerBase
+              || Payloads.isNumber(bean.getBeanClass())
+              || Times.isChecked(bean.getBeanClass(), reader);
+      return isChecked ? new Checked(reader) : reader;
+    }
+  }
+
+  /** Rejects a number that is not finite, an altered time, and a missing primitive number. */
+  @SuppressWarnings("serial")
+  private static final class Checked extends DelegatingDeserializer {
+    Checked(JsonDeserializer<?> reader) {
+      super(reader);
+    }
+
+    @Override
+    protected JsonDeserializer<?> newDelegatingInstance(JsonDeserializer<?> reader) {
+      return new Checked(reader);
+    }
+
+    @Override
+    public JsonDeserializer<Object> unwrappingDeserializer(NameTransformer names) {
+      return new Checked(getDelegatee().unwrappingDeserializer(names));
+    }
+
+    @Override
+    public Object deserialize(JsonParser parser, DeserializationContext context)
+        throws IOException {
+      if (getDelegatee() instanceof BeanDeserializerBase bean
+          && !bean.getValueInstantiator().canCreateUsingDelegate()
+          && !parser.currentToken().isScalarValue()
+          && !parser.isExpectedStartArrayToken()) {
+        return completeObject(bean, parser, context);
+      }
+      String text = parser.hasToken(JsonToken.VALUE_STRING) ? parser.getText() : "";
+      Object value = super.deserialize(parser, context);
+      if (Payloads.isNumber(handledType()) && !Payloads.isFinite(value)) {
+        return context.reportInputMismatch(this, "not a finite number in the range of a double");
+      }
+      if (Times.isAltered(value, text)) {
+        return context.reportInputMismatch(this, "its type would drop a zone, a time or digits");
+      }
+      return Times.withLocalDay(value, text);
+    }
+
+    /** Reads an object, and checks the properties that the JSON lacks. */
+    private Object completeObject(
+        BeanDeserializerBase bean, JsonParser parser, DeserializationContext context)
+        throws IOException {
+      Set<String> names =
+          new TreeSet<>(bean.isCaseInsensitive() ? String.CASE_INSENSITIVE_ORDER : null);
+      var copy = context.bufferForInputBuffering(parser);
+      copy.writeStartObject();
+      if (parser.isExpectedStartObjectToken()) {
+        parser.nextToken();
+      }
+      for (; parser.hasToken(JsonToken.FIELD_NAME); parser.nextToken()) {
+        String name = parser.currentName();
+        copy.copyCurrentStructure(parser);
+        if (!parser.hasToken(JsonToken.VALUE_NULL)) {
+          names.add(name);
+        }
+      }
+      copy.writeEndObject();
+      Object value = super.deserialize(copy.asParserOnFirstToken(), context);
+      var absent = new ArrayList<SettableBeanProperty>();
+      for (var properties = bean.properties(); properties.hasNext(); ) {
+        var property = properties.next();
+        boolean isPresent = names.remove(property.getName());
+        for (var alias : property.findAliases(context.getConfig())) {
+          isPresent |= names.remove(alias.getSimpleName());
+        }
+        if (!isPresent) {
+          absent.add(property);
+        }
+      }
+      for (var property : absent) {
+        Class<?> type = property.getType().getRawClass();
+        String member = property.getMember() == null ? "" : property.getMember().getName();
+        Payloads.warnOfOtherSpelling(bean.handledType(), property.getName(), names);
+        if (Payloads.isPrimitiveNumber(type) && !Payloads.hasDefault(value, member)) {
+          var error = JsonMappingException.from(parser, "a number is missing");
+          error.prependPath(bean.handledType(), property.getName());
+          throw error;
+        }
+      }
+      return value;
+    }
+  }
+}

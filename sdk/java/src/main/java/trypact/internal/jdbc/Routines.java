@@ -1,0 +1,92 @@
+package trypact.internal.jdbc;
+
+import java.sql.Connection;
+import java.sql.PreparedStatement;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.List;
+
+/** Calls the fence's routines, and keeps business code inside of their local transaction. */
+public final class Routines {
+  // The oldest version of the routines with which all features of this library work.
+  public static final String VERSION = "6";
+
+  @SuppressWarnings("serial")
+  public static final class Outdated extends SQLException {
+    Outdated(SQLException cause) {
+      super("the routines are missing or outdated; see `trypact fence sql`", cause);
+    }
+  }
+
+  private Routines() {}
+
+  public static boolean isPostgres(Connection connection) throws SQLException {
+    return connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
+  }
+
+  public static String call(Connection connection, String name, String... values)
+      throws SQLException {
+    String marks = String.join(", ", Collections.nCopies(values.length, "?"));
+    String sql =
+        (isPostgres(connection) ? "SELECT" : "CALL") + " trypact_" + name + "(" + marks + ")";
+    String[] arguments = CharacterSets.arguments(connection, name, values);
+    String answer;
+    try (PreparedStatement statement = connection.prepareStatement(sql)) {
+      for (int i = 0; i < values.length; i++) {
+        statement.setString(i + 1, arguments[i]);
+      }
+      try (ResultSet rows = statement.executeQuery()) {
+        rows.next();
+        answer = rows.getString(1);
+      }
+    } catch (SQLException error) {
+      throw Failures.isMissing(error) ? new Outdated(error) : error;
+    }
+    return CharacterSets.withReason(connection, name, answer);
+  }
+
+  /** Calls `trypact_end_all`, and returns the answer for each outcome. */
+  public static List<String> endAll(Connection connection, String outcomes) throws SQLException {
+    String[] records = call(connection, "end_all", outcomes).split("\u001e");
+    var answers = new ArrayList<String>();
+    for (int i = 1; i < records.length; i++) {
+      answers.add(CharacterSets.withReason(connection, "end_all", records[i]));
+    }
+    return answers;
+  }
+
+  /** Sets the savepoint for {@link #requireUnbroken}. Druid's filter `wall` forbids that in SQL. */
+  public static Savepoint mark(Connection connection) throws SQLException {
+    return connection.setSavepoint("trypact_handler");
+  }
+
+  /**
+   * Throws if the transaction has ended since {@link #mark}, because that removes the savepoint.
+   */
+  public static void requireUnbroken(Connection connection, Savepoint mark) throws SQLException {
+    if (isPostgres(connection)) {
+      connection.releaseSavepoint(mark);
+      return;
+    }
+    // In older releases of Connector/J, such as 8.0.28, releaseSavepoint does nothing.
+    try (var statement = connection.createStatement()) {
+      statement.execute("CALL _trypact_end_handler()");
+    }
+  }
+
+  /** Undoes the limit that `trypact_enter` sets on MySQL, where it outlasts a rollback. */
+  public static void restoreLockWait(Connection connection, Throwable failure) {
+    try (var statement = connection.createStatement()) {
+      if (!isPostgres(connection)) {
+        statement.execute(
+            "SET innodb_lock_wait_timeout = CAST(COALESCE(@trypact_lock_wait,"
+                + " @@innodb_lock_wait_timeout) AS UNSIGNED), @trypact_lock_wait = NULL");
+      }
+    } catch (SQLException lost) {
+      failure.addSuppressed(lost);
+    }
+  }
+}

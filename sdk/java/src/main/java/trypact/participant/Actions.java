@@ -1,0 +1,123 @@
+package trypact.participant;
+
+import com.fasterxml.jackson.databind.node.ArrayNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.EnumMap;
+import java.util.LinkedHashMap;
+import java.util.LinkedHashSet;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import trypact.Kind;
+import trypact.Operation;
+import trypact.internal.Json;
+
+/** The actions of a participant with their handlers, as calls find them and as they register. */
+final class Actions {
+  /** A handler with the type of its payload. */
+  record Route<P>(Class<P> type, Handler<P> handler) {
+    /** Returns the handler if it accepts batches, or else null. */
+    BatchAdapter<P> batch() {
+      return handler instanceof BatchAdapter<P> adapter ? adapter : null;
+    }
+
+    /** Returns the class of the application's function. */
+    Class<?> applicationClass() {
+      if (handler instanceof LocalPivot<P> pivot) {
+        return pivot.handler().getClass();
+      }
+      return batch() == null ? handler.getClass() : batch().handler().getClass();
+    }
+  }
+
+  private static final class Action {
+    final Map<Kind, Map<Operation, Route<?>>> routes = new EnumMap<>(Kind.class);
+    final Set<String> topics = new LinkedHashSet<>();
+    long callTimeoutMs;
+  }
+
+  private static final String NAME = "[a-z][a-z0-9_]*\\.[a-z_][a-z0-9_]*";
+
+  private final Map<String, Action> byName = new LinkedHashMap<>();
+  private boolean isRegistered;
+
+  <P> void add(String name, Kind kind, Class<P> type, Map<Operation, Handler<P>> handlers) {
+    requireUnregistered();
+    if (!name.matches(NAME)) {
+      throw new IllegalArgumentException(
+          "the action \"%s\" is invalid; allowed: participant.verb in lower case, as in wallet.debit"
+              .formatted(name));
+    }
+    var routes = new EnumMap<Operation, Route<?>>(Operation.class);
+    Objects.requireNonNull(type, "the type of the payload; pass Void.class if there is none");
+    handlers.forEach((operation, handler) -> routes.put(operation, new Route<>(type, handler)));
+    if (byName.computeIfAbsent(name, key -> new Action()).routes.putIfAbsent(kind, routes)
+        != null) {
+      throw new IllegalArgumentException(name + " has " + kind.wireName() + " handlers already");
+    }
+  }
+
+  void subscribe(String name, String topic) {
+    Action action = existing(name);
+    if (!action.routes.containsKey(Kind.MESSAGE)) {
+      throw new IllegalArgumentException(name + " receives no messages; add it with message()");
+    }
+    action.topics.add(Objects.requireNonNull(topic, "topic"));
+  }
+
+  void setCallTimeout(String name, long timeoutMs) {
+    existing(name).callTimeoutMs = timeoutMs;
+  }
+
+  /** Returns the handler for a call, or null. */
+  Route<?> routeOf(CallRequest call) {
+    Action action = byName.get(call.text("action"));
+    try {
+      var routes = action == null ? null : action.routes.get(Kind.of(call.text("kind")));
+      return routes == null ? null : routes.get(Operation.of(call.text("operation")));
+    } catch (IllegalArgumentException unknownName) {
+      return null;
+    }
+  }
+
+  boolean serves(String participant) {
+    return byName.keySet().stream().anyMatch(name -> name.startsWith(participant + "."));
+  }
+
+  /** Returns the field `actions` of a registration for each participant, and rejects changes. */
+  Map<String, ArrayNode> register() {
+    if (byName.isEmpty()) {
+      throw new IllegalStateException("the participant has no actions; add them before register");
+    }
+    isRegistered = true;
+    var participants = new LinkedHashMap<String, ArrayNode>();
+    byName.forEach(
+        (name, action) -> {
+          String[] parts = name.split("\\.");
+          ObjectNode fields =
+              participants
+                  .computeIfAbsent(parts[0], key -> Json.MAPPER.createArrayNode())
+                  .addObject();
+          fields.put("verb", parts[1]).put("call_timeout_ms", action.callTimeoutMs);
+          fields.putPOJO("kinds", action.routes.keySet()).putPOJO("topics", action.topics);
+        });
+    return participants;
+  }
+
+  private Action existing(String name) {
+    requireUnregistered();
+    Action action = byName.get(name);
+    if (action == null) {
+      throw new IllegalArgumentException(
+          "there is no action " + name + "; add its handlers first. Added: " + byName.keySet());
+    }
+    return action;
+  }
+
+  private void requireUnregistered() {
+    if (isRegistered) {
+      throw new IllegalStateException(
+          "the coordinator would not learn of this change; complete the actions before register");
+    }
+  }
+}

@@ -1,0 +1,33 @@
+package trypact.participant;
+
+import static java.lang.System.Logger.Level.ERROR;
+
+import java.util.ArrayDeque;
+import java.util.Deque;
+
+/** The functions of {@link Call#afterTransaction} for one run of a handler. */
+final class Callbacks {
+  private static final System.Logger LOG = System.getLogger("trypact");
+
+  private final Deque<Runnable> waiting = new ArrayDeque<>();
+  private boolean hasEnded;
+
+  synchronized void add(Runnable callback) {
+    waiting.push(callback);
+    if (hasEnded) {
+      run();
+    }
+  }
+
+  /** Runs each function once, the last one first. */
+  synchronized void run() {
+    hasEnded = true;
+    while (!waiting.isEmpty()) {
+      try {
+        waiting.pop().run();
+      } catch (RuntimeException error) {
+        LOG.log(ERROR, "a function of afterTransaction has failed", error);
+      }
+    }
+  }
+}

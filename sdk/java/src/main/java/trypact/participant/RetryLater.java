@@ -1,0 +1,13 @@
+package trypact.participant;
+
+import java.time.Duration;
+
+/** Rolls a handler back, and makes the coordinator repeat the call after a delay. */
+public class RetryLater extends RuntimeException {
+  final long delaySeconds;
+
+  /** The delay is rounded up to whole seconds. */
+  public RetryLater(Duration delay) {
+    delaySeconds = Math.max(1, (delay.toMillis() + 999) / 1000);
+  }
+}

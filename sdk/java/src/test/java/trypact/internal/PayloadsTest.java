@@ -1,0 +1,195 @@
+package trypact.internal;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.fasterxml.jackson.annotation.JsonAlias;
+import com.fasterxml.jackson.annotation.JsonProperty;
+import com.fasterxml.jackson.annotation.JsonSubTypes;
+import com.fasterxml.jackson.annotation.JsonTypeInfo;
+import com.fasterxml.jackson.annotation.JsonUnwrapped;
+import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.PropertyNamingStrategies;
+import com.fasterxml.jackson.databind.module.SimpleModule;
+import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
+import java.io.IOException;
+import java.math.BigDecimal;
+import java.sql.Timestamp;
+import java.time.LocalDate;
+import java.time.LocalDateTime;
+import java.util.Date;
+import java.util.List;
+import java.util.Map;
+import java.util.TimeZone;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.provider.MethodSource;
+import tools.jackson.databind.json.JsonMapper;
+import trypact.Log;
+
+/** Runs with an application's mapper of Jackson 2 and 3, which has snake case and a module. */
+@ParameterizedClass
+@MethodSource("mappers")
+class PayloadsTest {
+  interface Priced {}
+
+  record Exact(long amountCents, BigDecimal taxRate, Double weight, Object any) implements Priced {}
+
+  static class Bean {
+    @JsonAlias("cents")
+    public long amountCents;
+
+    public Long tip;
+    public List<Bean> parts;
+  }
+
+  static class Defaults extends Bean {
+    public int fee = 1;
+    public Long discount = 0L;
+    private double taxRate = 0.2;
+
+    public void setTaxRate(double rate) {
+      taxRate = rate;
+    }
+  }
+
+  static class Flat {
+    @JsonUnwrapped(prefix = "net_")
+    public Bean net;
+  }
+
+  @JsonTypeInfo(use = JsonTypeInfo.Id.NAME, property = "type")
+  @JsonSubTypes(@JsonSubTypes.Type(value = Card.class, name = "card"))
+  interface Payment {}
+
+  static class Card extends Bean implements Payment {}
+
+  private final Payloads payloads;
+
+  PayloadsTest(Payloads payloads) {
+    this.payloads = payloads;
+  }
+
+  static List<Payloads> mappers() {
+    var second =
+        new ObjectMapper()
+            .registerModule(new JavaTimeModule())
+            .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
+            .setPropertyNamingStrategy(PropertyNamingStrategies.SNAKE_CASE)
+            .registerModule(new SimpleModule().addAbstractTypeMapping(Priced.class, Exact.class));
+    var third =
+        JsonMapper.builder()
+            .propertyNamingStrategy(tools.jackson.databind.PropertyNamingStrategies.SNAKE_CASE)
+            .addModule(
+                new tools.jackson.databind.module.SimpleModule()
+                    .addAbstractTypeMapping(Priced.class, Exact.class));
+    return List.of(new Json(second), new Json3(third.build()));
+  }
+
+  private <P> P read(String json, Class<P> type) throws IOException {
+    return payloads.read(json.replace('\'', '"'), type);
+  }
+
+  private String mismatch(String json, Class<?> type) {
+    var error = assertThrows(Payloads.Mismatch.class, () -> read(json, type), json);
+    return error.getMessage().split(" ")[0];
+  }
+
+  @Test
+  void namesAndModulesApplyAndNumbersStayExact() throws IOException {
+    String json =
+        "{'amount_cents':9007199254740993,'tax_rate':0.10,'weight':-0.0,'any':0.1234567890123456789012}";
+    String result = payloads.write(read(json, Priced.class));
+    assertEquals(json, result.replace('"', '\''));
+    assertEquals(read(json, Exact.class), payloads.read(result, Exact.class));
+  }
+
+  @Test
+  void annotationsApply() throws IOException {
+    assertEquals(0, read("{'amount_cents': 0}", Bean.class).amountCents);
+    assertEquals(5, read("{'cents': 5}", Bean.class).amountCents);
+    assertEquals(5, read("{'net_amount_cents': 5}", Flat.class).net.amountCents);
+    assertEquals(5, ((Card) read("{'type': 'card', 'cents': 5}", Payment.class)).amountCents);
+    assertEquals(5, ((Card) read("{'cents': 5, 'type': 'card'}", Payment.class)).amountCents);
+  }
+
+  @Test
+  void initializerIsTheDefaultOfAMissingNumber() throws IOException {
+    Defaults read = read("{'cents': 5}", Defaults.class);
+    assertEquals(List.of(1, 0L, 0.2), List.of(read.fee, read.discount, read.taxRate));
+    assertEquals(0, read("{'cents': 5, 'fee': 0}", Defaults.class).fee);
+    assertEquals("$.amount_cents", mismatch("{'fee': 2}", Defaults.class));
+  }
+
+  @Test
+  void missingNumberIsRejected() {
+    for (var type : List.of(Exact.class, Bean.class)) {
+      assertEquals("$.amount_cents", mismatch("{}", type));
+      for (String value : List.of("null", "''", "5.9")) {
+        assertEquals("$.amount_cents", mismatch("{'amount_cents': " + value + "}", type));
+      }
+    }
+    assertEquals("$.parts[0].amount_cents", mismatch("{'cents': 5, 'parts': [{}]}", Bean.class));
+    mismatch("{'type': 'card'}", Payment.class);
+    mismatch("{'net_tip': 1}", Flat.class);
+  }
+
+  @Test
+  void fieldOfAnotherNamingStrategyWarnsOnceUnlessItIsRequired() throws IOException {
+    record Note(String giftText, String cardText) {}
+    record Required(@JsonProperty(required = true) String giftText) {}
+    // A field for each mapper, because each warning is logged once in a process.
+    String json = payloads instanceof Json ? "{'giftText': 'a'}" : "{'CardText': 'a'}";
+    try (var log = new Log()) {
+      assertEquals(new Note(null, null), read(json, Note.class));
+      read(json, Note.class);
+      assertEquals(1, log.containing("the same naming strategy").size());
+      assertEquals(1, log.containing("@JsonProperty(required = true)").size());
+    }
+    mismatch("{'giftText': 'a'}", Required.class);
+    var both = read("{'amount_cents': 5, 'taxRate': 0.2, 'tax_rate': 0.1}", Exact.class);
+    assertEquals(new BigDecimal("0.1"), both.taxRate);
+  }
+
+  @Test
+  void timeThatItsTypeWouldAlterIsRejected() throws IOException {
+    var zoned = "'2027-03-01T01:00:00.123456Z'";
+    for (var type : List.of(LocalDateTime.class, LocalDate.class, Date.class, Timestamp.class)) {
+      mismatch(zoned, type);
+    }
+    assertEquals(9, read("'2027-03-01T09:00:00'", LocalDateTime.class).getHour());
+    assertEquals(123, read("'1970-01-01T00:00:00.123000Z'", Date.class).getTime());
+  }
+
+  @Test
+  void valueOfJdbcArrivesFromAResultOrIsRejected() throws IOException {
+    var zone = TimeZone.getDefault();
+    TimeZone.setDefault(TimeZone.getTimeZone("America/Chicago"));
+    try {
+      var day = java.sql.Date.valueOf("2028-02-29");
+      assertEquals(day, payloads.read(payloads.write(day), java.sql.Date.class));
+      assertEquals(day, read("'2028-02-29'", java.sql.Date.class));
+      var exact = Timestamp.valueOf("2027-03-01 09:00:00.123");
+      assertEquals(exact, payloads.read(payloads.write(exact), Timestamp.class));
+      var row = Map.of("at", Timestamp.valueOf("2027-03-01 09:00:00.123456"));
+      var error = assertThrows(Exception.class, () -> payloads.write(row));
+      assertTrue(error.getMessage().contains("would lose its microseconds"), error.toString());
+    } finally {
+      TimeZone.setDefault(zone);
+    }
+  }
+
+  @Test
+  void halfOfASurrogatePairIsEscaped() throws IOException {
+    assertEquals("\"😀\\ud83d\"", payloads.write("😀😀".substring(0, 3)));
+  }
+
+  @Test
+  void numberThatIsNotFiniteIsRejected() {
+    for (String field : List.of("'weight': 'NaN'", "'weight': 1e999", "'tax_rate': 1e999999999")) {
+      mismatch("{'amount_cents': 5, " + field + "}", Exact.class);
+    }
+  }
+}

@@ -1,0 +1,327 @@
+package trypact.spring;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import jakarta.persistence.AttributeConverter;
+import jakarta.persistence.Convert;
+import jakarta.persistence.Entity;
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.FlushModeType;
+import jakarta.persistence.Id;
+import jakarta.persistence.Table;
+import java.io.IOException;
+import java.io.StringWriter;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.atomic.AtomicBoolean;
+import javax.sql.DataSource;
+import org.apache.ibatis.annotations.Insert;
+import org.apache.ibatis.annotations.Param;
+import org.hibernate.Session;
+import org.hibernate.action.spi.BeforeTransactionCompletionProcess;
+import org.hibernate.engine.spi.SessionImplementor;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.provider.MethodSource;
+import org.mybatis.spring.SqlSessionFactoryBean;
+import org.mybatis.spring.SqlSessionTemplate;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.dao.DataIntegrityViolationException;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
+import org.springframework.orm.jpa.SharedEntityManagerCreator;
+import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
+import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionManager;
+import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.interceptor.TransactionInterceptor;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.support.TransactionTemplate;
+import trypact.Log;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.client.OutcomeUnknown;
+import trypact.participant.Call;
+import trypact.participant.Database;
+import trypact.participant.Handler;
+import trypact.participant.Participant;
+import trypact.participant.Refuse;
+import trypact.participant.Work;
+
+/** Business code with @Transactional, JdbcTemplate, JPA and MyBatis joins the fence. */
+@EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
+@ParameterizedClass
+@MethodSource("setups")
+class SpringTransactionsTest {
+  @Entity
+  @Table(name = "effect")
+  static class Effect {
+    @Id String id;
+    String xid;
+  }
+
+  /** Is always dirty, because its attribute has no `equals`. */
+  @Entity
+  @Table(name = "effect")
+  static class Converted {
+    @Id String id;
+
+    @Convert(converter = TextConverter.class)
+    StringWriter xid;
+  }
+
+  public static class TextConverter implements AttributeConverter<StringWriter, String> {
+    @Override
+    public String convertToDatabaseColumn(StringWriter text) {
+      return String.valueOf(text);
+    }
+
+    @Override
+    public StringWriter convertToEntityAttribute(String text) {
+      return new StringWriter().append(text);
+    }
+  }
+
+  interface Mapper {
+    @Insert("INSERT INTO effect VALUES (#{id}, #{xid})")
+    void insert(@Param("id") String id, @Param("xid") String xid);
+  }
+
+  interface Service {
+    /** Writes three effects, and then throws the error unless it is null. */
+    @Transactional
+    void write(String xid, Exception error) throws Exception;
+  }
+
+  record Setup(
+      Database database,
+      PlatformTransactionManager manager,
+      Service service,
+      EntityManager entities) {}
+
+  private static final String FAILED = "500 {'error':'handler_failed'}";
+  // Of all databases, because a warning is logged once in a process.
+  private static int dirtyWarnings;
+  private final String xid = Database.id();
+  private final Setup setup;
+
+  SpringTransactionsTest(Setup setup) {
+    this.setup = setup;
+  }
+
+  static List<Setup> setups() throws Exception {
+    var setups = new ArrayList<Setup>();
+    for (Database database : Database.all()) {
+      var jpa = new LocalContainerEntityManagerFactoryBean();
+      jpa.setDataSource(database.pool);
+      jpa.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
+      jpa.setManagedTypes(
+          PersistenceManagedTypes.of(Effect.class.getName(), Converted.class.getName()));
+      jpa.afterPropertiesSet();
+      var manager = TransactionGuard.of(new JpaTransactionManager(jpa.getObject()));
+      var entities = SharedEntityManagerCreator.createSharedEntityManager(jpa.getObject());
+      var proxy = new ProxyFactory(service(database, entities));
+      proxy.addAdvice(
+          new TransactionInterceptor(
+              (TransactionManager) manager, new AnnotationTransactionAttributeSource()));
+      setups.add(new Setup(database, manager, (Service) proxy.getProxy(), entities));
+    }
+    return setups;
+  }
+
+  private static Service service(Database database, EntityManager entities) throws Exception {
+    var sessions = new SqlSessionFactoryBean();
+    sessions.setDataSource(database.pool);
+    sessions.getObject().getConfiguration().addMapper(Mapper.class);
+    Mapper mapper = new SqlSessionTemplate(sessions.getObject()).getMapper(Mapper.class);
+    return (xid, error) -> {
+      new JdbcTemplate(database.pool)
+          .update("INSERT INTO effect VALUES (?, ?)", Database.id(), xid);
+      mapper.insert(Database.id(), xid);
+      var effect = new Effect();
+      effect.id = xid;
+      effect.xid = xid;
+      entities.persist(effect);
+      if (error != null) {
+        throw error;
+      }
+    };
+  }
+
+  private Participant participant(DataSource pool, Work<Call<Void>> handler) {
+    return Database.participant(new SpringTransactions(setup.manager, pool))
+        .tcc(
+            "a.b",
+            Void.class,
+            Database.accepting(handler),
+            Database.accepting(handler),
+            Database.accepting(handler))
+        .refuseOn(DataIntegrityViolationException.class, "DUPLICATE");
+  }
+
+  private void check(String answer, String state, Work<Call<Void>> handler) throws IOException {
+    assertEquals(
+        answer, Database.call(participant(setup.database.pool, handler), xid, "try", "null"));
+    assertEquals(state, setup.database.state(xid));
+  }
+
+  @Test
+  void allWritesCommitWithTheFenceRow() throws Exception {
+    check("200 {'ok':null}", "3 TRIED", call -> setup.service.write(xid, null));
+  }
+
+  @Test
+  void refusalThroughATransactionalMethodIsStored() throws Exception {
+    check("200 {'refused':'NO'}", "0 REFUSED", call -> setup.service.write(xid, new Refuse("NO")));
+  }
+
+  @Test
+  void checkedExceptionRollsBack() throws Exception {
+    check(FAILED, "0 null", call -> setup.service.write(xid, new IOException()));
+  }
+
+  @Test
+  void caughtExceptionOfATransactionalMethodIsNotAnsweredAsOk() throws Exception {
+    var error = new IllegalStateException();
+    check(
+        FAILED,
+        "0 null",
+        call -> assertThrows(IllegalStateException.class, () -> setup.service.write(xid, error)));
+  }
+
+  @Test
+  void violationThatJpaFindsAtTheFlushCanRefuse() throws Exception {
+    setup.database.query("INSERT INTO effect VALUES ('" + xid + "', '')");
+    check("200 {'refused':'DUPLICATE'}", "0 REFUSED", call -> setup.service.write(xid, null));
+  }
+
+  /** Ignores an error that costs the transaction. On MySQL, a rollback stands for a deadlock. */
+  private void loseTransaction(Call<Void> call) {
+    try (var statement = call.connection().createStatement()) {
+      statement.execute(setup.database.isPostgres() ? "SELECT 1 / 0" : "ROLLBACK");
+      statement.execute("INSERT INTO effect VALUES ('" + Database.id() + "', '" + xid + "')");
+    } catch (SQLException ignored) {
+      // As an optional audit would.
+    }
+  }
+
+  @Test
+  void commitFailsWhenALateHookOfSpringLosesTheTransaction() throws Exception {
+    DataSource pool = setup.database.pool;
+    var hasReportedCommit = new AtomicBoolean();
+    Handler<Void> handler =
+        call -> {
+          TransactionSynchronizationManager.registerSynchronization(
+              new TransactionSynchronization() {
+                @Override
+                public void beforeCompletion() {
+                  loseTransaction(call);
+                }
+
+                @Override
+                public void afterCommit() {
+                  hasReportedCommit.set(true);
+                }
+              });
+          return call.ok();
+        };
+    var jdbc = TransactionGuard.of(new DataSourceTransactionManager(pool));
+    for (var manager : List.of(jdbc, setup.manager)) {
+      var participant =
+          Database.participant(new SpringTransactions(manager, pool))
+              .tcc("a.b", Void.class, handler, handler, handler);
+      assertEquals("500", Database.call(participant, xid, "try", "null").substring(0, 3));
+      assertEquals("0 null", setup.database.state(xid));
+      assertFalse(hasReportedCommit.get());
+    }
+  }
+
+  @Test
+  void commitFailsWhenAHookOfHibernateLosesTheTransaction() throws Exception {
+    Work<Call<Void>> handler =
+        call -> {
+          BeforeTransactionCompletionProcess audit = session -> loseTransaction(call);
+          setup.entities.unwrap(SessionImplementor.class).getActionQueue().registerProcess(audit);
+        };
+    var participant = participant(setup.database.pool, handler);
+    assertEquals("500", Database.call(participant, xid, "try", "null").substring(0, 3));
+    assertEquals("0 null", setup.database.state(xid));
+  }
+
+  private void writeThenReadOnly(Runnable method) throws Exception {
+    setup.service.write(xid, null);
+    var template = new TransactionTemplate(setup.manager);
+    template.setReadOnly(true);
+    template.executeWithoutResult(status -> method.run());
+  }
+
+  @Test
+  void readOnlyMethodFailsWhenItChangesAnEntityBeforeAQuery() throws Exception {
+    Runnable mask =
+        () -> {
+          setup.entities.find(Effect.class, xid).xid = "***";
+          setup.entities.createNativeQuery("SELECT count(*) FROM effect").getSingleResult();
+        };
+    check(FAILED, "0 null", call -> writeThenReadOnly(mask));
+  }
+
+  @Test
+  void readOnlyMethodWarnsOnceWhenAnEntityIsAlwaysDirty() throws Exception {
+    try (var log = new Log()) {
+      check(
+          "200 {'ok':null}",
+          "3 TRIED",
+          call -> {
+            writeThenReadOnly(() -> setup.entities.find(Converted.class, xid));
+            assertTrue(setup.entities.unwrap(Session.class).isDirty());
+            assertEquals(FlushModeType.AUTO, setup.entities.getFlushMode());
+          });
+      dirtyWarnings += log.containing("dirty even after a flush").size();
+    }
+    assertEquals(1, dirtyWarnings);
+  }
+
+  @Test
+  void managerWithoutTheGuardIsRejectedAtTheStart() {
+    assertThrows(
+        IllegalArgumentException.class,
+        () -> new SpringTransactions(new JpaTransactionManager(), setup.database.pool));
+  }
+
+  @Test
+  void dataSourceOfAnotherManagerIsRejected() throws Exception {
+    var other = new DelegatingDataSource(setup.database.pool);
+    var participant = participant(other, call -> setup.service.write(xid, null));
+    assertEquals(
+        "500 {'error':'database_unavailable'}", Database.call(participant, xid, "try", "null"));
+    assertEquals("0 null", setup.database.state(xid));
+  }
+
+  @Test
+  void handlerMayWaitForAnotherServiceButNotForItsOwn() throws IOException {
+    var unreachable =
+        Client.builder().url("http://127.0.0.1:1").requestTimeout(Duration.ZERO).build();
+    check(
+        "200 {'ok':null}",
+        "0 TRIED",
+        call -> {
+          Branch other = Branch.saga("other.b", null);
+          assertThrows(OutcomeUnknown.class, () -> unreachable.transaction("x").execute(other));
+          Branch own = Branch.tcc("a.b", null);
+          assertThrows(
+              IllegalStateException.class, () -> unreachable.transaction("x").execute(own));
+        });
+  }
+}
