@@ -5,7 +5,7 @@ import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.context.annotation.Bean;
 import trypact.spring.ParticipantConfigurer;
 
-/** The participant `wallet`. Only this class depends on trypact. */
+/** The participant {@code wallet}. Only this class depends on trypact. */
 @SpringBootApplication
 public class WalletApplication {
   public static void main(String[] arguments) {

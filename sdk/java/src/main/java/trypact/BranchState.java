@@ -28,7 +28,10 @@ public enum BranchState {
     return name().toLowerCase(Locale.ROOT);
   }
 
-  /** Returns the constant with a {@link #wireName}. Throws IllegalArgumentException otherwise. */
+  /**
+   * Returns the constant with a {@link #wireName}. Throws {@link IllegalArgumentException}
+   * otherwise.
+   */
   public static BranchState of(String wireName) {
     return valueOf(wireName.toUpperCase(Locale.ROOT));
   }

@@ -15,7 +15,10 @@ public enum Decision {
     return name().toLowerCase(Locale.ROOT);
   }
 
-  /** Returns the constant with a {@link #wireName}. Throws IllegalArgumentException otherwise. */
+  /**
+   * Returns the constant with a {@link #wireName}. Throws {@link IllegalArgumentException}
+   * otherwise.
+   */
   public static Decision of(String wireName) {
     return valueOf(wireName.toUpperCase(Locale.ROOT));
   }

@@ -20,7 +20,10 @@ public enum Kind {
     return name().toLowerCase(Locale.ROOT);
   }
 
-  /** Returns the constant with a {@link #wireName}. Throws IllegalArgumentException otherwise. */
+  /**
+   * Returns the constant with a {@link #wireName}. Throws {@link IllegalArgumentException}
+   * otherwise.
+   */
   public static Kind of(String wireName) {
     return valueOf(wireName.toUpperCase(Locale.ROOT));
   }

@@ -22,7 +22,10 @@ public enum Operation {
     return name().toLowerCase(Locale.ROOT);
   }
 
-  /** Returns the constant with a {@link #wireName}. Throws IllegalArgumentException otherwise. */
+  /**
+   * Returns the constant with a {@link #wireName}. Throws {@link IllegalArgumentException}
+   * otherwise.
+   */
   public static Operation of(String wireName) {
     return valueOf(wireName.toUpperCase(Locale.ROOT));
   }

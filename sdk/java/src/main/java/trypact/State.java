@@ -17,7 +17,10 @@ public enum State {
     return name().toLowerCase(Locale.ROOT);
   }
 
-  /** Returns the constant with a {@link #wireName}. Throws IllegalArgumentException otherwise. */
+  /**
+   * Returns the constant with a {@link #wireName}. Throws {@link IllegalArgumentException}
+   * otherwise.
+   */
   public static State of(String wireName) {
     return valueOf(wireName.toUpperCase(Locale.ROOT));
   }

@@ -18,7 +18,7 @@ import trypact.spring.ParticipantConfigurer;
 public class Store {
   static final Log LOG = LogFactory.getLog(Store.class);
 
-  /** The Try refuses if `then` is "refuse", and fails if it is "raise". */
+  /** The Try refuses if {@code then} is "refuse", and fails if it is "raise". */
   public record Line(String sku, String then) {}
 
   private final JdbcTemplate db;

@@ -66,7 +66,10 @@ public class OrderApplication {
     return participant -> participant.message(name + ".mail", Void.class, Call::ok);
   }
 
-  /** The service holds the stock itself, unless the property `stock` names another participant. */
+  /**
+   * The service holds the stock itself, unless the property {@code stock} names another
+   * participant.
+   */
   @Bean
   @ConditionalOnExpression("'${stock:}'.isEmpty()")
   ParticipantConfigurer stock(@Value("${name}") String name, JdbcTemplate sql) {

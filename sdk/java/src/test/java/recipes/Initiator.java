@@ -122,7 +122,7 @@ public class Initiator implements WebMvcConfigurer {
     }
   }
 
-  /** Responds in place of the route, in the way that the parameter `login` names. */
+  /** Responds in place of the route, in the way that the parameter {@code login} names. */
   static final class Login implements HandlerInterceptor {
     @Override
     public boolean preHandle(HttpServletRequest request, HttpServletResponse response, Object route)
@@ -262,7 +262,7 @@ public class Initiator implements WebMvcConfigurer {
         .body(JsonNode.class);
   }
 
-  /** Runs the first step in the block of `join`, and the others behind the filter alone. */
+  /** Runs the first step in the block of {@code join}, and the others behind the filter alone. */
   @PostMapping("/join-explicitly")
   Object joinExplicitly(@RequestBody JsonNode script, HttpServletRequest request) throws Exception {
     var others = (ArrayNode) script.get("steps");

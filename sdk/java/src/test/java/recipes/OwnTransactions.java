@@ -7,7 +7,7 @@ import javax.sql.DataSource;
 import trypact.participant.Envelope;
 import trypact.participant.LocalTransactions;
 
-/** An application's transactions. In the package `trypact`, they would count as built in. */
+/** An application's transactions. In the package {@code trypact}, they would count as built in. */
 public final class OwnTransactions implements LocalTransactions {
   public final Set<Envelope> seen = new HashSet<>();
   public boolean losesCommits;

@@ -338,7 +338,9 @@ public final class Shop {
     };
   }
 
-  /** Serves handlers that refuse if the statement `needs` fails, as a helper returns false. */
+  /**
+   * Serves handlers that refuse if the statement {@code needs} fails, as a helper returns false.
+   */
   private void serveCaughtErrors() {
     var second = beans.getBean("second", PlatformTransactionManager.class);
     serveCatching(

@@ -40,10 +40,11 @@ import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
 
 /**
- * The participant of test_java_tenants.py, and `bank` of Abilities. Its router falls back to "a".
+ * The participant of test_java_tenants.py, and {@code bank} of Abilities. Its router falls back to
+ * "a".
  */
 public final class Tenants extends AbstractRoutingDataSource {
-  /** The handler selects the tenant `as` itself, as a controller would. */
+  /** The handler selects the tenant {@code as} itself, as a controller would. */
   public record Debit(long cents, String as, String then) {}
 
   private static final ThreadLocal<String> TENANT = new ThreadLocal<>();

@@ -60,7 +60,7 @@ public class AccountService implements Accounts {
     return fail();
   }
 
-  /** Over `tri`, a class that Dubbo may not serialize would also close the connection. */
+  /** Over {@code tri}, a class that Dubbo may not serialize would also close the connection. */
   private static String fail() {
     throw new IllegalStateException("the second half has failed");
   }

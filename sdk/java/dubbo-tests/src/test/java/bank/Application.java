@@ -25,7 +25,7 @@ final class Application {
     this(new FrameworkModel().newApplication(), name, firstPort);
   }
 
-  /** The index `firstPort` selects two ports of the variable DUBBO_PORTS. */
+  /** The index {@code firstPort} selects two ports of the variable DUBBO_PORTS. */
   Application(ApplicationModel model, String name, int firstPort) {
     this.model = model;
     this.protocols = List.of(protocol("dubbo", firstPort), protocol("tri", firstPort + 1));

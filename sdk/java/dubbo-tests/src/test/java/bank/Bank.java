@@ -22,7 +22,7 @@ import trypact.participant.Participant;
 import trypact.participant.ParticipantServer;
 import trypact.participant.Refuse;
 
-/** The participant `bank`, and orders that are judged by its rows. */
+/** The participant {@code bank}, and orders that are judged by its rows. */
 final class Bank {
   static final int CENTS_MAX = 100;
   private static final long POLL_NS = 5_000_000;

@@ -35,7 +35,8 @@ import trypact.client.Transaction;
 
 /**
  * Each way in which Dubbo repeats, replaces or forwards a call either works or cancels the order.
- * The application `order` calls two instances of `account`, of which one runs in Spring.
+ * The application {@code order} calls two instances of {@code account}, of which one runs in
+ * Spring.
  */
 @Timeout(60)
 class DubboTest {
@@ -175,7 +176,10 @@ class DubboTest {
     assertTrue(model.isDestroyed());
   }
 
-  /** With `tri`, Dubbo sometimes throws a timeout instead of retrying, because two timers race. */
+  /**
+   * With {@code tri}, Dubbo sometimes throws a timeout instead of retrying, because two timers
+   * race.
+   */
   @Test
   void retryAtTheOtherInstanceAfterATimeoutDebitsOnce() throws Exception {
     Accounts accounts =
@@ -205,7 +209,7 @@ class DubboTest {
         });
   }
 
-  /** With `tri`, Dubbo sometimes throws a timeout instead of calling the substitute. */
+  /** With {@code tri}, Dubbo sometimes throws a timeout instead of calling the substitute. */
   @Test
   void substituteForALostResponsePreventsTheCommit() throws Exception {
     for (Accounts accounts : withSubstitutes("account", "dubbo")) {

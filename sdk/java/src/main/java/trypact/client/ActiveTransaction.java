@@ -57,7 +57,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   private final Map<Object, CallRecord> callsByRequest = new IdentityHashMap<>();
   // The id of each Try without a result -> the reason. They prevent the commit.
   private final Map<String, String> unsettled = new LinkedHashMap<>();
-  // The reasons against a commit that no repetition removes.
+  // The reasons against a commit that no retry removes.
   private final Set<String> violations = new LinkedHashSet<>();
   private final Set<String> requiredParticipants = new LinkedHashSet<>();
   private boolean isDeclared;
@@ -69,6 +69,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     this.prefix = prefix;
   }
 
+  /** Returns the transaction's id. */
   public String xid() {
     return xid;
   }
@@ -113,7 +114,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     }
     synchronized (this) {
       requireOpen();
-      // The coordinator would take an equal second branch for a repetition, and run only the first.
+      // The coordinator would take an equal second branch for a duplicate, and run only the first.
       if (!branchIds.add(id) && !failedIds.remove(id)) {
         throw new IllegalArgumentException(
             "the id " + id + " is in use; set another with Branch.id");

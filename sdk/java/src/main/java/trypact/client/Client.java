@@ -28,7 +28,7 @@ import trypact.internal.Payloads;
  * each {@link trypact.participant.Participant} takes it, so that both ends of a branch use the same
  * mapper.
  *
- * <p>It is thread-safe, and repeats each request with the same xid. Create one for the process.
+ * <p>It is thread-safe, and retries each request with the same xid. Create one for the process.
  */
 public final class Client extends ClientLink.Holder {
   /** The settings of a client. Each has the default of {@link Client#Client()}. */
@@ -46,12 +46,13 @@ public final class Client extends ClientLink.Holder {
 
     private Builder() {}
 
-    /** Sets the coordinator's address for HTTP, such as "https://coordinator:7080". */
+    /** Sets the coordinator's HTTP address, such as "https://coordinator:7080". */
     public Builder url(String url) {
       this.url = Objects.requireNonNull(url, "url");
       return this;
     }
 
+    /** Sets the bearer token for all requests to the coordinator. */
     public Builder token(String token) {
       Objects.requireNonNull(token, "token");
       this.token = () -> token;
@@ -64,7 +65,7 @@ public final class Client extends ClientLink.Holder {
       return this;
     }
 
-    /** Sets for how long a request is repeated before it throws {@link OutcomeUnknown}. */
+    /** Sets how long the client retries a request before it throws {@link OutcomeUnknown}. */
     public Builder requestTimeout(Duration requestTimeout) {
       this.requestTimeout = Duration.ofMillis(Durations.toMillis("requestTimeout", requestTimeout));
       return this;
@@ -74,7 +75,7 @@ public final class Client extends ClientLink.Holder {
      * Converts all payloads and results with a copy of the application's mapper. Its naming
      * strategy, time zone and modules apply, but numbers stay exact, and a missing one is not 0.
      *
-     * @param mapper an ObjectMapper of Jackson 2 or 3; overloads would need both to compile. A
+     * @param mapper a Jackson 2 or 3 {@code ObjectMapper}; overloads would need both to compile. A
      *     Supplier of it is called at the first conversion, and may return null for the default.
      */
     public Builder mapper(Object mapper) {
@@ -100,12 +101,17 @@ public final class Client extends ClientLink.Holder {
       return this;
     }
 
+    /** Sets the HTTP proxy for all requests to the coordinator. */
     public Builder proxy(ProxySelector selector) {
       http.proxy(selector);
       return this;
     }
 
-    /** Throws IllegalArgumentException for an invalid URL. Nothing is sent yet. */
+    /**
+     * Creates the client without sending a request.
+     *
+     * @throws IllegalArgumentException if the URL is invalid
+     */
     public Client build() {
       return new Client(this);
     }
@@ -119,8 +125,9 @@ public final class Client extends ClientLink.Holder {
   final Observer observer;
 
   /**
-   * Reads TRYPACT_URL (by default that of `trypact dev`), and TRYPACT_TOKEN_FILE or else
-   * TRYPACT_TOKEN. Repeats requests for 60 s, and maps JSON by Jackson's annotations alone.
+   * Creates a client from {@code TRYPACT_URL} (by default that of {@code trypact dev}), and {@code
+   * TRYPACT_TOKEN_FILE} or else {@code TRYPACT_TOKEN}. Retries requests for 60 s, and maps JSON by
+   * Jackson's annotations alone.
    */
   public Client() {
     this(builder());
@@ -141,7 +148,7 @@ public final class Client extends ClientLink.Holder {
     if (!settings.url.matches(URL)) {
       // Without the URL, which may contain a password.
       throw new IllegalArgumentException(
-          "the coordinator's URL is invalid; allowed: https://HOST[:PORT][/PATH] or http://...");
+          "the coordinator's URL must have the form https://HOST[:PORT][/PATH] or http://...");
     }
     String url = settings.url.replaceFirst("/+$", "");
     return new CoordinatorHttp(
@@ -153,6 +160,7 @@ public final class Client extends ClientLink.Holder {
         null);
   }
 
+  /** Returns a builder with the defaults of {@link #Client()}. */
   public static Builder builder() {
     return new Builder();
   }
@@ -178,7 +186,7 @@ public final class Client extends ClientLink.Holder {
         return Files.readString(file);
       } catch (IOException error) {
         throw new RequestRefused(
-            "", "UNAUTHENTICATED", setting + ": " + error + "; allowed: a readable file");
+            "", "UNAUTHENTICATED", setting + " must be a readable file: " + error);
       }
     };
   }
@@ -199,8 +207,9 @@ public final class Client extends ClientLink.Holder {
   }
 
   /**
-   * Returns the xid for an operation that may be tried again after a Cancel: the first of `key`,
-   * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
+   * Returns the xid for an idempotency key whose operation may be retried after a Cancel: the first
+   * of {@code key}, {@code key~2}, {@code key~3} and so on that is not cancelled. So at most one
+   * attempt is confirmed.
    *
    * <p>Before it returns the xid of a new attempt, it waits for the Cancels of the previous one,
    * which could otherwise undo the new attempt's work.
@@ -300,13 +309,13 @@ public final class Client extends ClientLink.Holder {
     }
   }
 
-  /** Warns once in a process if a decision is requested inside an open transaction of Spring. */
+  /** Warns once in a process if a decision is requested inside an open Spring transaction. */
   static void warnInsideLocalTransaction() {
     if (CallerState.CURRENT.isInLocalTransaction() && MAY_WARN.getAndSet(false)) {
       System.getLogger("trypact")
           .log(
               System.Logger.Level.WARNING,
-              "a decision is requested inside an open transaction of Spring, whose rollback would"
+              "a decision is requested inside an open Spring transaction, whose rollback would"
                   + " not undo it; write your rows in a branch, as in docs/how-to/own-rows.md",
               new Throwable("the decision is requested here"));
     }

@@ -94,7 +94,7 @@ record CoordinatorHttp(
           if (status == 200 && answer.body().has(expected)) {
             return answer.body();
           }
-          // The settlement may need an operator, so a repetition would only delay the caller.
+          // The settlement may need an operator, so a retry would only delay the caller.
           if (status == 202 && answer.body().path("stuck_after_decision").asBoolean()) {
             var stuck = new IOException("the transaction is decided, but stuck and not settled");
             throw new OutcomeUnknown(xid, url, stuck);
@@ -128,7 +128,9 @@ record CoordinatorHttp(
     }
   }
 
-  /** Returns a request for a path below `/v1/`, with the current token. The body may be null. */
+  /**
+   * Returns a request for a path below {@code /v1/}, with the current token. The body may be null.
+   */
   HttpRequest request(String method, String path, JsonNode body) {
     String revision = (path.contains("?") ? "&" : "?") + "revision=" + REVISION;
     var request = HttpRequest.newBuilder(URI.create(url + "/v1/" + path + revision));
@@ -147,7 +149,8 @@ record CoordinatorHttp(
   }
 
   /**
-   * Sends a request once. It avoids `sendAsync`, whose result needs a thread of the common pool.
+   * Sends a request once. It avoids {@code sendAsync}, whose result needs a thread of the common
+   * pool.
    *
    * @throws IOException if the whole response does not arrive in time, or is not the coordinator's
    */

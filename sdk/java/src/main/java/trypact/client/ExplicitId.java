@@ -11,7 +11,7 @@ final class ExplicitId {
   ExplicitId(String value) {
     if (value == null || !value.matches("[!-~&&[^/]]+")) {
       throw new IllegalArgumentException(
-          "the call id \"%s\" is invalid; allowed: one or more visible ASCII characters, no slash"
+          "the call id \"%s\" is invalid; use one or more visible ASCII characters other than a slash"
               .formatted(value));
     }
     this.value = value;

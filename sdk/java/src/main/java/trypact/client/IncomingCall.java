@@ -32,7 +32,8 @@ public final class IncomingCall {
   }
 
   /**
-   * Reads the `trypact-*` headers and the `traceparent` of a request. Nothing is sent yet.
+   * Reads the {@code trypact-*} headers and the {@code traceparent} of a request. Nothing is sent
+   * yet.
    *
    * @param headers returns the value of a header, or null
    * @throws RequestRefused INVALID_ARGUMENT if the request has only some of the headers

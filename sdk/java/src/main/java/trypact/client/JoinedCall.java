@@ -16,7 +16,7 @@ final class JoinedCall extends ActiveTransaction {
   private static final System.Logger LOG = System.getLogger("trypact");
 
   private static final String INSIDE_LOCAL_TRANSACTION =
-      "a joined service adds a branch or calls a service inside a transaction of Spring, whose"
+      "a joined service adds a branch or calls a service inside a Spring transaction, whose"
           + " rows no Cancel undoes, and whose connection a Try may need; remove @Transactional"
           + " from this method, and write the rows in the handlers of a branch";
 

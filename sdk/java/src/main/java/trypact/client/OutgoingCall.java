@@ -141,11 +141,12 @@ public final class OutgoingCall {
   }
 
   /**
-   * Replaces the `trypact-*` headers of a request, and adds a missing `traceparent`. Outside of a
-   * transaction it removes the former, because they may be copies from an incoming request.
+   * Replaces the {@code trypact-*} headers of a request, and adds a missing {@code traceparent}.
+   * Outside of a transaction it removes the former, because they may be copies from an incoming
+   * request.
    *
-   * <p>The functions receive names in lower case, and must find a header in any case. `get` returns
-   * null for a missing header.
+   * <p>The functions receive names in lower case, and must find a header in any case. {@code get}
+   * returns null for a missing header.
    */
   public void writeHeaders(
       UnaryOperator<String> get, BiConsumer<String, String> set, Consumer<String> remove) {

@@ -39,7 +39,7 @@ final class ResponseBody implements HttpResponse.BodySubscriber<ResponseBody> {
     return bytes.toByteArray();
   }
 
-  /** Is complete at once, so that `HttpClient.send` returns after the headers. */
+  /** Is complete at once, so that {@code HttpClient.send} returns after the headers. */
   @Override
   public CompletionStage<ResponseBody> getBody() {
     return CompletableFuture.completedStage(this);

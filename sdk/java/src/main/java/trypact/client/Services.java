@@ -46,7 +46,7 @@ public final class Services {
     return new Services(Arrays.stream(baseUrls).map(Services::parseBase).toList());
   }
 
-  /** Returns no service, for a client that only removes copies of the `trypact-*` headers. */
+  /** Returns no service, for a client that only removes copies of the {@code trypact-*} headers. */
   public static Services none() {
     return new Services(List.of());
   }
@@ -74,7 +74,7 @@ public final class Services {
     if (base == null || base.port > PORT_MAX) {
       // Without the URL, which may contain a password.
       throw new IllegalArgumentException(
-          "the URL of a service is invalid; allowed: https://HOST[:PORT][/PATH] or http://...");
+          "a service URL must have the form https://HOST[:PORT][/PATH] or http://...");
     }
     return base;
   }

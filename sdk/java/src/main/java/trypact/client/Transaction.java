@@ -78,6 +78,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     }
   }
 
+  /** Runs code without a value, whose calls carry no transaction. */
   public static <E extends Throwable> void outside(VoidCode<E> code) throws E {
     outside(returningNull(code));
   }
@@ -96,14 +97,15 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     }
   }
 
+  /** Runs code without a value, whose calls may fail as in {@link #optional(Code)}. */
   public static <E extends Throwable> void optional(VoidCode<E> code) throws E {
     optional(returningNull(code));
   }
 
   /**
    * Runs code that makes exactly one propagating call, and gives that call an id instead of a
-   * number. Calls with the same id are one call and its repetitions. A second call in the code
-   * throws, unless it is made {@link #outside}.
+   * number. Calls with the same id are one call and its retries. A second call in the code throws,
+   * unless it is made {@link #outside}.
    *
    * @param id visible ASCII characters without a slash
    */
@@ -114,7 +116,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     try (var bound = scope.with(explicit).bind()) {
       value = code.run();
     }
-    // A call on another thread has got a number, so its repetition would count as a second call.
+    // A call on another thread has got a number, so its retry would count as a second call.
     if (scope.transaction() != null && !scope.isOptional() && explicit.lacksCall()) {
       scope
           .transaction()
@@ -125,6 +127,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     return value;
   }
 
+  /** Runs code without a value, whose call gets an id as in {@link #withCallId(String, Code)}. */
   public static <E extends Throwable> void withCallId(String id, VoidCode<E> code) throws E {
     withCallId(id, returningNull(code));
   }
@@ -193,7 +196,13 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     return options;
   }
 
-  /** Runs the branches as a one-shot transaction, and returns only if it is confirmed. */
+  /**
+   * Runs the branches as a one-shot transaction, and returns only if it is confirmed.
+   *
+   * @throws TransactionCancelled if the transaction is cancelled
+   * @throws RequestRefused if a request is rejected, for example because it is invalid
+   * @throws OutcomeUnknown if the transaction may be confirmed; retry with the same xid
+   */
   public Outcome execute(Branch... branches) {
     if (branches.length == 0 || !isEmpty()) {
       throw new IllegalArgumentException("pass all branches to execute, and at least one");
@@ -218,6 +227,9 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
    * if the block returns, and rolls back if the block throws.
    *
    * @return the block's value, and only if the transaction is confirmed
+   * @throws TransactionCancelled if the transaction is cancelled
+   * @throws RequestRefused if a request is rejected, for example because it is invalid
+   * @throws OutcomeUnknown if the transaction may be confirmed; retry with the same xid
    */
   public <R, E extends Exception> R run(Block<R, E> block) throws E {
     ensureSpan();
@@ -233,7 +245,13 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     }
   }
 
-  /** Confirms the transaction with further messages; returns only if it is confirmed. */
+  /**
+   * Confirms the transaction with further messages, and returns only if it is confirmed.
+   *
+   * @throws TransactionCancelled if the transaction is cancelled
+   * @throws RequestRefused if a request is rejected, for example because it is invalid
+   * @throws OutcomeUnknown if the transaction may be confirmed; retry with the same xid
+   */
   public synchronized Outcome commit(Branch... messages) {
     Arrays.stream(messages).forEach(this::add);
     // The commit waits for the Confirms, but not for the deliveries.

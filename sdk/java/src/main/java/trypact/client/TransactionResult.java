@@ -4,7 +4,7 @@ import com.fasterxml.jackson.databind.JsonNode;
 import java.util.Locale;
 import trypact.internal.Span;
 
-/** How a transaction has ended for its initiator: the tag `outcome` of its span. */
+/** How a transaction has ended for its initiator: the tag {@code outcome} of its span. */
 enum TransactionResult {
   CONFIRMED,
   REFUSED,

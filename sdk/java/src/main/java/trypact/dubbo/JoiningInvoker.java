@@ -21,7 +21,7 @@ final class JoiningInvoker<T> extends DelegatingInvoker<T> {
   private static final String XID = "trypact-xid";
   private static final String FORWARDED =
       "the application %s has forwarded the transaction %s without joining it, so its calls would"
-          + " count as one; add the library of trypact to that application, or call it in"
+          + " count as one; add the trypact library to that application, or call it in"
           + " Transaction.outside";
 
   // Null until the first call with a transaction, because other calls need no client.

@@ -25,7 +25,7 @@ import trypact.client.OutgoingCall;
  *
  * <p>It encloses the mock and the cluster strategy, so that all retries and forks of a call have
  * one id. {@link AttemptFilter} marks the results of real requests, and any other result, as from
- * `mock` or `failsafe`, prevents the commit.
+ * {@code mock} or {@code failsafe}, prevents the commit.
  */
 final class PropagatingInvoker<T> extends DelegatingInvoker<T> {
   private static final int SUCCESS = 200;

@@ -4,7 +4,7 @@ import org.apache.dubbo.config.spring.context.DubboSpringInitContext;
 import org.apache.dubbo.config.spring.context.DubboSpringInitCustomizer;
 import org.springframework.beans.factory.support.RootBeanDefinition;
 
-/** Adds a {@link DeferredShutdown} to each context of Spring that uses Dubbo. */
+/** Adds a {@link DeferredShutdown} to each Spring context that uses Dubbo. */
 public final class ShutdownCustomizer implements DubboSpringInitCustomizer {
   @Override
   public void customize(DubboSpringInitContext dubbo) {

@@ -28,9 +28,9 @@ import trypact.client.Transaction;
 import trypact.internal.http.BodyWatcher;
 
 /**
- * Passes the {@link Transaction#current} transaction on in the requests of Feign to the given
- * services, with the checks of {@link OutgoingCall}. As a bean, it applies to each
- * {@code @FeignClient}. It is no RequestInterceptor, because that would not see the response.
+ * Passes the {@link Transaction#current} transaction on in Feign requests to the given services,
+ * with the checks of {@link OutgoingCall}. As a bean, it applies to each {@code @FeignClient}. It
+ * is not a {@code RequestInterceptor}, because that would not see the response.
  */
 @Order(Ordered.HIGHEST_PRECEDENCE) // inside a cache, whose hits need no call
 public final class PropagatingCapability implements Capability {

@@ -1,2 +1,2 @@
-/** Propagates transactions in the calls of Feign. */
+/** Propagates transactions in Feign calls. */
 package trypact.feign;

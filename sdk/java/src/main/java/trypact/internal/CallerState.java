@@ -48,7 +48,7 @@ public interface CallerState {
       constructor.setAccessible(true);
       return constructor.newInstance();
     } catch (ReflectiveOperationException error) {
-      throw new LinkageError("the jar of trypact is incomplete", error);
+      throw new LinkageError("the trypact jar is incomplete", error);
     }
   }
 }

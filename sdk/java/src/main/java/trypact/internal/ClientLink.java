@@ -37,7 +37,7 @@ public interface ClientLink {
   /** Reports the completion of a pending operation, with a short timeout. */
   void report(String xid, String branchId, JsonNode answer);
 
-  /** Sends a request for a path below `/v1/`, without a retry. The body may be null. */
+  /** Sends a request for a path below {@code /v1/}, without a retry. The body may be null. */
   Answer send(String method, String path, JsonNode body, long timeoutNs)
       throws IOException, InterruptedException;
 

@@ -9,7 +9,7 @@ public final class Durations {
   /** Rounds up, because 0 selects the coordinator's default. Throws for a negative duration. */
   public static long toMillis(String name, Duration duration) {
     if (duration.isNegative()) {
-      throw new IllegalArgumentException(name + " is " + duration + "; allowed: at least zero");
+      throw new IllegalArgumentException(name + " must not be negative, got " + duration);
     }
     return duration.plusNanos(999_999).toMillis();
   }

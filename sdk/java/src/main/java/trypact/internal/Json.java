@@ -73,7 +73,7 @@ public final class Json implements Payloads {
     try {
       return mapper.readerFor(type).at("/payload").readValue(body);
     } catch (InvalidDefinitionException error) {
-      throw error; // The fault is in the class, so a retry after a deployment can succeed.
+      throw error; // The bug is in the class, so a retry after a deployment can succeed.
     } catch (JsonMappingException error) {
       throw new Mismatch(
           error.getPath().stream().map(at -> Mismatch.step(at.getIndex(), at.getFieldName())),

@@ -10,11 +10,11 @@ import java.util.stream.Stream;
 import javax.sql.DataSource;
 
 /**
- * The pools of connections that the tcc and saga handlers of this process need.
+ * The connection pools that the tcc and saga handlers of this process need.
  *
  * <p>A thread must not wait for a branch while it holds one of their connections, because enough
  * concurrent orders would hold all of them, and wait for Tries that get none. Each such wait is
- * rejected, so that the first order shows the fault. That includes the branches of other services,
+ * rejected, so that the first order shows the bug. That includes the branches of other services,
  * which can call back, or hold their own connections while they wait for this process.
  *
  * <p>Handlers of messages do not count, because no caller waits for them. A handler cannot release
@@ -29,7 +29,7 @@ public final class ParticipantPools {
           + " service need, so concurrent orders would block each other; %s";
   private static final String IN_TRANSACTION =
       PROBLEM.formatted(
-          "its transaction of Spring",
+          "its Spring transaction",
           "remove @Transactional from this method and its callers, and read or write in a"
               + " @Transactional method that returns before the branch, the call or the commit");
   private static final String IN_ENTITY_MANAGER =

@@ -11,7 +11,7 @@ import java.util.function.Supplier;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
-/** Converts payloads and results with a mapper of Jackson 2 or 3, and has their common rules. */
+/** Converts payloads and results with a Jackson 2 or 3 mapper, and has their common rules. */
 public interface Payloads {
   // The exponent of the smallest double.
   int EXPONENT_MAX = 324;
@@ -45,7 +45,7 @@ public interface Payloads {
       }
     }
     throw new IllegalArgumentException(
-        "the mapper is a " + mapper.getClass().getName() + "; allowed: an ObjectMapper of Jackson");
+        "the mapper must be a Jackson ObjectMapper, got " + mapper.getClass().getName());
   }
 
   /** Decodes the payload in the body of a call. */
@@ -56,7 +56,9 @@ public interface Payloads {
     return payload("{\"payload\":" + result + "}", type);
   }
 
-  /** Decodes a result that a client has received. Throws IllegalArgumentException otherwise. */
+  /**
+   * Decodes a result that a client has received. Throws {@link IllegalArgumentException} otherwise.
+   */
   default <R> R result(JsonNode result, Class<R> type) {
     try {
       return read(String.valueOf(result), type);

@@ -39,7 +39,7 @@ final class Times {
   static Timestamp requireMilliseconds(Timestamp timestamp) {
     if (timestamp.getNanos() % 1_000_000 != 0) {
       throw new IllegalArgumentException(
-          "a java.sql.Timestamp would lose its microseconds in JSON; allowed: an Instant, an"
+          "a java.sql.Timestamp would lose its microseconds in JSON; use an Instant, an"
               + " OffsetDateTime or a LocalDateTime, as from getObject(column, type)");
     }
     return timestamp;

@@ -45,7 +45,7 @@ final class Actions {
     requireUnregistered();
     if (!name.matches(NAME)) {
       throw new IllegalArgumentException(
-          "the action \"%s\" is invalid; allowed: participant.verb in lower case, as in wallet.debit"
+          "the action \"%s\" must have the form participant.verb in lower case, such as wallet.debit"
               .formatted(name));
     }
     var routes = new EnumMap<Operation, Route<?>>(Operation.class);
@@ -84,7 +84,9 @@ final class Actions {
     return byName.keySet().stream().anyMatch(name -> name.startsWith(participant + "."));
   }
 
-  /** Returns the field `actions` of a registration for each participant, and rejects changes. */
+  /**
+   * Returns the field {@code actions} of a registration for each participant, and rejects changes.
+   */
   Map<String, ArrayNode> register() {
     if (byName.isEmpty()) {
       throw new IllegalStateException("the participant has no actions; add them before register");

@@ -49,6 +49,7 @@ record BatchAdapter<P>(BatchHandler<P> handler) implements Handler<P> {
 
   private static IllegalStateException wrongAnswers(String found) {
     return new IllegalStateException(
-        "a batch handler has returned %s; allowed: one answer of each call".formatted(found));
+        "a batch handler must return one answer for each call, but has returned %s"
+            .formatted(found));
   }
 }

@@ -13,7 +13,7 @@ import java.util.List;
 @FunctionalInterface
 public interface BatchHandler<P> {
   /**
-   * Returns one answer of each call, in any order: {@link Call#ok}, {@link Call#result} or {@link
+   * Returns one answer for each call, in any order: {@link Call#ok}, {@link Call#result} or {@link
    * Call#refuse}.
    *
    * @param calls at least one call, in a list that the handler may sort

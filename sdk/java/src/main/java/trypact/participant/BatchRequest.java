@@ -14,8 +14,8 @@ record BatchRequest(List<CallRequest> calls) {
   /** The body breaks a rule or a limit of batches. */
   @SuppressWarnings("serial")
   static final class Invalid extends IOException {
-    Invalid(String allowed) {
-      super("the batch is invalid; allowed: " + allowed);
+    Invalid(String requirement) {
+      super("a batch must have " + requirement);
     }
   }
 

@@ -236,7 +236,7 @@ final class BatchRun<P> {
     return answers;
   }
 
-  /** Returns the entry for `trypact_end_all`, or null for a success without a result. */
+  /** Returns the entry for {@code trypact_end_all}, or null for a success without a result. */
   private ObjectNode outcomeOf(Call<P> call) throws IOException {
     if (call.isPending) {
       throw new IllegalStateException("a call is pending");

@@ -54,6 +54,7 @@ public final class Call<P> {
     this.payloads = payloads;
   }
 
+  /** Returns the branch's payload, which is the same in all of its operations. */
   public P payload() {
     return payload;
   }
@@ -87,12 +88,12 @@ public final class Call<P> {
     return Operation.of(request.text("operation"));
   }
 
-  /** Returns 1 for the first call of this operation, 2 for its first repetition, and so on. */
+  /** Returns 1 for the first call of this operation, 2 for its first retry, and so on. */
   public int attempt() {
     return request.field("attempt").asInt();
   }
 
-  /** Returns the transaction's decision, which is UNDECIDED in a Try. */
+  /** Returns the transaction's decision, which is {@link Decision#UNDECIDED} in a Try. */
   public Decision decision() {
     return switch (operation()) {
       case CONFIRM -> Decision.CONFIRM;
@@ -165,8 +166,8 @@ public final class Call<P> {
 
   /**
    * Throws a checked exception without a wrapper, as {@link Handler#run} permits. An unchecked
-   * wrapper would match a `refuseOn` or a `catch` for business exceptions, and so turn an outage
-   * into a refusal or a success.
+   * wrapper would match a {@code refuseOn} or a {@code catch} for business exceptions, and so turn
+   * an outage into a refusal or a success.
    */
   @SuppressWarnings("unchecked")
   private static <E extends Exception> RuntimeException undeclared(Exception error) throws E {
@@ -233,7 +234,7 @@ public final class Call<P> {
 
   /**
    * Refuses this call in a {@link BatchHandler}, which must return the answer. The call's writes
-   * are rolled back. A plain handler throws a {@link Refuse} instead.
+   * are rolled back. A plain handler throws {@link Refuse} instead.
    */
   public Answer refuse(String reason) {
     refusal = Objects.requireNonNull(reason, "reason");

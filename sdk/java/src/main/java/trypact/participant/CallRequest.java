@@ -105,7 +105,9 @@ final class CallRequest {
     return FOR_FENCE.contains(text("operation"));
   }
 
-  /** Whether the call lacks the fields that exclude it from batches and `trypact_ok_fields`. */
+  /**
+   * Whether the call lacks the fields that exclude it from batches and {@code trypact_ok_fields}.
+   */
   boolean isOrdinary() {
     return UNUSUAL_FIELDS.stream().noneMatch(fields::has);
   }
@@ -157,12 +159,15 @@ final class CallRequest {
     return readByRoutines().toString();
   }
 
-  /** Returns the argument of `trypact_enter` or `trypact_skip`, with the limit for lock waits. */
+  /**
+   * Returns the argument of {@code trypact_enter} or {@code trypact_skip}, with the limit for lock
+   * waits.
+   */
   String forEntering(LockWait wait) {
     return readByRoutines().put("lock_wait", wait.wireName).toString();
   }
 
-  /** Returns the arguments of `trypact_enter_fields`. */
+  /** Returns the arguments of {@code trypact_enter_fields}. */
   String[] enteringFields(LockWait wait) {
     return new String[] {
       text("xid"),
@@ -197,7 +202,7 @@ final class CallRequest {
         }
       }
     } catch (IOException undecodable) {
-      // The values before the fault are as good for a comparison.
+      // The values before the error are as good for a comparison.
     }
     return values;
   }

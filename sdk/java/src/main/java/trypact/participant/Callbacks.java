@@ -26,7 +26,7 @@ final class Callbacks {
       try {
         waiting.pop().run();
       } catch (RuntimeException error) {
-        LOG.log(ERROR, "a function of afterTransaction has failed", error);
+        LOG.log(ERROR, "an afterTransaction callback has failed", error);
       }
     }
   }

@@ -12,7 +12,7 @@ import java.sql.Statement;
  * <p>A server does not notice a closed socket while it runs a statement, and keeps the locks. JDBC
  * cancels only through the statement's object, which a data layer hides. So this class uses the
  * drivers' interfaces, by reflection because the library depends on no driver. MariaDB's driver
- * needs no such code, because its `abort` kills a running statement.
+ * needs no such code, because its {@code abort} kills a running statement.
  */
 final class DriverConnection implements AutoCloseable {
   private static final System.Logger LOG = System.getLogger("trypact");

@@ -19,7 +19,7 @@ final class ExceptionDetails {
   private ExceptionDetails() {}
 
   /**
-   * Returns the field `exception_details` of an answer.
+   * Returns the field {@code exception_details} of an answer.
    *
    * @param entry the library's class whose frames enclose those of the handler
    */

@@ -36,7 +36,7 @@ final class Fence {
     transactions.run(
         call,
         db -> {
-          success.set(null); // LocalTransactions may repeat its work, as after a deadlock.
+          success.set(null); // LocalTransactions may retry its work, as after a deadlock.
           if (db.getAutoCommit()) {
             throw new IllegalStateException(
                 "LocalTransactions must begin a transaction, and pass its connection to the work");
@@ -62,7 +62,7 @@ final class Fence {
       return transact(
           call,
           db -> {
-            // LocalTransactions may repeat its work, which needs the same locks.
+            // LocalTransactions may retry its work, which needs the same locks.
             callbacks.getAndSet(new Callbacks()).run();
             return work.run(db, callbacks.get());
           });
@@ -72,7 +72,7 @@ final class Fence {
   }
 
   /**
-   * Closes the row of a branch without its handler. `trypact_enter` then reads the answer in
+   * Closes the row of a branch without its handler. {@code trypact_enter} then reads the answer in
    * another transaction, so that it cannot report a skip whose commit has failed.
    */
   void skip(CallRequest request) throws Exception {

@@ -42,7 +42,8 @@ public interface LocalTransactions {
   }
 
   /**
-   * Returns transactions of plain JDBC. With Spring, use SpringTransactions instead.
+   * Returns plain JDBC transactions. With Spring, use {@link trypact.spring.SpringTransactions}
+   * instead.
    *
    * @param database a pool that only the participant uses, because requests that wait for a branch
    *     could hold all connections of a shared pool

@@ -1,6 +1,6 @@
 package trypact.participant;
 
-/** The limit for the lock waits of a call, which `trypact_enter` applies. */
+/** The limit for the lock waits of a call, which {@code trypact_enter} applies. */
 enum LockWait {
   LONG("long"),
   SHORT("short");

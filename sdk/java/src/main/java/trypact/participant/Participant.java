@@ -58,7 +58,7 @@ public final class Participant {
   private static final System.Logger LOG = System.getLogger("trypact");
   private static final String NOT_UNDONE =
       "the Try stays pending, because its refusal would keep its writes: no Cancel follows a pivot"
-          + " or a step after it; allowed: refuse(key, reason, undo), with an undo that"
+          + " or a step after it; call refuse(key, reason, undo) with an undo that"
           + " does nothing if there are no writes";
   private static final String JSON = "application/json";
   private static final String DATABASE_NAME = "[A-Za-z0-9_.-]{1,64}";
@@ -154,7 +154,8 @@ public final class Participant {
 
   /**
    * Delivers the messages of a topic to an action that {@link #message} has added. The token needs
-   * the scope `subscriber:TOPIC`. For a fixed URL, use `trypact participant add --topic` instead.
+   * the scope {@code subscriber:TOPIC}. For a fixed URL, use {@code trypact participant add
+   * --topic} instead.
    */
   public Participant subscribe(String action, String topic) {
     actions.subscribe(action, topic);
@@ -162,8 +163,8 @@ public final class Participant {
   }
 
   /**
-   * Sets how long the coordinator waits for an answer of an action before it repeats the call. For
-   * a fixed URL, use `trypact participant add --call-timeout` instead.
+   * Sets how long the coordinator waits for an answer of an action before it retries the call. For
+   * a fixed URL, use {@code trypact participant add --call-timeout} instead.
    */
   public Participant callTimeout(String action, Duration timeout) {
     actions.setCallTimeout(action, Durations.toMillis("the call timeout", timeout));
@@ -171,8 +172,8 @@ public final class Participant {
   }
 
   /**
-   * Sets the secret that `trypact participant add` has printed for a fixed URL; by default that in
-   * TRYPACT_SIGNING_SECRET. An instance that registers itself needs none.
+   * Sets the secret that {@code trypact participant add} has printed for a fixed URL; by default
+   * that in TRYPACT_SIGNING_SECRET. An instance that registers itself needs none.
    */
   public Participant signingSecret(String secret) {
     signatures.setSecret(secret);
@@ -181,10 +182,10 @@ public final class Participant {
 
   /**
    * Registers this process as an instance, and sends heartbeats until the result is closed. Call it
-   * once the server listens. While the coordinator is unreachable, the request is repeated in the
+   * once the server listens. While the coordinator is unreachable, the request is retried in the
    * background.
    *
-   * @param url at which the coordinator reaches this process, with the path `/trypact`
+   * @param url at which the coordinator reaches this process, with the path {@code /trypact}
    * @throws RequestRefused if the coordinator rejects the URL, the actions or the token
    */
   public Registration register(URI url) {
@@ -271,7 +272,7 @@ public final class Participant {
     }
   }
 
-  /** Returns the tag `outcome` of a handler's span. */
+  /** Returns the tag {@code outcome} of a handler's span. */
   private static String outcomeOf(JsonNode answer) {
     if (answer.path("failed").asBoolean()) {
       return "failed";
@@ -319,7 +320,7 @@ public final class Participant {
       return new Response(
           503, delay, later instanceof LockWaits.Locked ? LockWaits.Locked.BODY : "{}");
     } catch (Throwable error) {
-      LOG.log(ERROR, subject + " failed; the coordinator repeats the call", error);
+      LOG.log(ERROR, subject + " failed; the coordinator retries the call", error);
       span.end("error", error);
       if (Failures.lacksRoutines(error)) {
         return error(500, "outdated_routines");
@@ -336,7 +337,7 @@ public final class Participant {
    * @param key the {@link Call#key} of the pending call
    * @param effect writes in the same local transaction; after false or an exception, the operation
    *     stays pending
-   * @throws CompletionTooEarly if the handler has not committed yet; repeat the completion later
+   * @throws CompletionTooEarly if the handler has not committed yet; retry the completion later
    * @throws NotPending if the operation is already complete, or its branch was cancelled
    */
   public void complete(Key key, Object result, Effect effect) throws Exception {
@@ -407,8 +408,9 @@ public final class Participant {
   }
 
   /**
-   * Throws if the transaction ends within the effect, as `trypact_ok` does for a handler. After a
-   * deadlock that the effect has caught, MySQL would commit the next statements without the fence.
+   * Throws if the transaction ends within the effect, as {@code trypact_ok} does for a handler.
+   * After a deadlock that the effect has caught, MySQL would commit the next statements without the
+   * fence.
    */
   private void runEffect(Fence fence, Connection db, Effect effect) throws Exception {
     var mark = Routines.mark(db);
@@ -509,7 +511,7 @@ public final class Participant {
     }
 
     /**
-     * Names the branch's database. The coordinator stores the name, and repeats the call with it.
+     * Names the branch's database. The coordinator stores the name, and retries the call with it.
      */
     private JsonNode choose(Route<?> route) throws IOException {
       hasEntered = true; // The function fails as a handler does.
@@ -535,7 +537,9 @@ public final class Participant {
       }
     }
 
-    /** Returns the refusal that `refuseOn` gives a Try for an exception, or that exception. */
+    /**
+     * Returns the refusal that {@code refuseOn} gives a Try for an exception, or that exception.
+     */
     private Exception orRefusal(Exception error) {
       for (var reason : reasons.entrySet()) {
         if (reason.getKey().isInstance(error) && request.is(TRY)) {

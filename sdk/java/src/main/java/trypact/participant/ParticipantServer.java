@@ -20,7 +20,7 @@ import java.util.concurrent.atomic.AtomicInteger;
 import javax.net.ssl.SSLContext;
 
 /**
- * Serves a participant at the path `/trypact`, on a port and on threads of its own.
+ * Serves a participant at the path {@code /trypact}, on a port and on threads of its own.
  *
  * <p>A request of the application that waits for a branch occupies a thread of its web server. If
  * the branch's Try needed one of the same threads, enough concurrent orders would leave it none.
@@ -30,7 +30,7 @@ public final class ParticipantServer implements AutoCloseable {
   public static final String PATH = "/trypact";
 
   // Far above the coordinator's calls in flight. A further call loses its connection, and is
-  // repeated.
+  // retried.
   private static final int THREADS_MAX = 1024;
   private static final long GRACE_S = 10;
   // Without a limit, a sender without any key could occupy all threads with incomplete requests.
@@ -94,6 +94,7 @@ public final class ParticipantServer implements AutoCloseable {
     return new ParticipantServer(server, participant, READ_LIMIT);
   }
 
+  /** Returns the port on which the server listens. */
   public int port() {
     return server.getAddress().getPort();
   }

@@ -36,7 +36,7 @@ public final class Registration implements AutoCloseable {
 
   private final ClientLink client;
   private final Signatures signatures;
-  // It sorts by the start, so that the coordinator can distinguish a successor at the same URL.
+  // It sorts by startup time, so that the coordinator can distinguish a successor at the same URL.
   private final String processId = System.currentTimeMillis() + "-" + UUID.randomUUID();
   private final List<Instance> instances = new ArrayList<>();
   private final CountDownLatch closing = new CountDownLatch(1);
@@ -138,7 +138,7 @@ public final class Registration implements AutoCloseable {
     /**
      * Registers the process, or sends its heartbeat; returns the milliseconds until the next one.
      *
-     * @throws IOException if a repeated request may succeed
+     * @throws IOException if a retry may succeed
      * @throws RequestRefused if the coordinator rejects the request
      */
     private long renew() throws IOException, InterruptedException {
@@ -180,7 +180,8 @@ public final class Registration implements AutoCloseable {
     private long onFailure(Exception error) {
       if (!lastFailure.equals(error.toString())) {
         lastFailure = error.toString();
-        String message = "registering %s with the coordinator at %s has failed and is repeated: %s";
+        String message =
+            "registering %s with the coordinator at %s has failed and will be retried: %s";
         if (!isRegistered && error instanceof IOException) {
           message += "; check that this is the address of its --http-listen, and not of gRPC";
         }

@@ -16,7 +16,7 @@ final class Results {
   @SuppressWarnings("serial")
   private static final class ResultTooLarge extends IllegalArgumentException {
     ResultTooLarge(int bytes) {
-      super("the result has %d bytes; allowed: at most %d".formatted(bytes, RESULT_BYTES_MAX));
+      super("the result has %d bytes, but must have at most %d".formatted(bytes, RESULT_BYTES_MAX));
     }
   }
 
@@ -39,7 +39,7 @@ final class Results {
     try {
       return requireStorable(result);
     } catch (ResultTooLarge error) {
-      // A repeated Try would return the same result, so its initiator gets the reason at once.
+      // A retried Try would return the same result, so its initiator gets the reason at once.
       // But the fence keeps a refusal, which would block a step after the pivot for good.
       throw request.isCancellable() ? new Refuse(error.getMessage(), true) : error;
     }

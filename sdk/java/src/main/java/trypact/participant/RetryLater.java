@@ -2,7 +2,7 @@ package trypact.participant;
 
 import java.time.Duration;
 
-/** Rolls a handler back, and makes the coordinator repeat the call after a delay. */
+/** Rolls a handler back, and makes the coordinator retry the call after a delay. */
 public class RetryLater extends RuntimeException {
   final long delaySeconds;
 

@@ -18,7 +18,7 @@ import org.springframework.util.ReflectionUtils;
 import org.springframework.web.servlet.mvc.method.annotation.RequestMappingHandlerAdapter;
 
 /**
- * Finds the mapper of Jackson with which the application's controllers convert JSON. Without Spring
+ * Finds the Jackson mapper with which the application's controllers convert JSON. Without Spring
  * MVC it is the mapper that is a bean, and without such a bean it is null.
  *
  * <p>The search waits until all beans exist. A WebMvcConfigurer can replace the mapper, and may
@@ -50,7 +50,7 @@ final class ApplicationMapper implements Supplier<Object>, SmartInitializingSing
     return found.orElse(null);
   }
 
-  /** Searches at the start, so that an ambiguous mapper does not fail the first order instead. */
+  /** Searches at startup, so that an ambiguous mapper does not fail the first order instead. */
   @Override
   public void afterSingletonsInstantiated() {
     get();

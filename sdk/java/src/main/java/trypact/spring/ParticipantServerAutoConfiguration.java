@@ -10,7 +10,7 @@ import trypact.participant.Participant;
 
 /**
  * Serves the {@link Participant} of a Spring Boot application, and registers it as an instance. A
- * test that must receive no calls names this class in `spring.autoconfigure.exclude`.
+ * test that must receive no calls names this class in {@code spring.autoconfigure.exclude}.
  */
 @AutoConfiguration(after = TrypactAutoConfiguration.class)
 @ConditionalOnBean({Participant.class, TrypactProperties.class})

@@ -11,9 +11,9 @@ import trypact.internal.Warnings;
 /**
  * Finds misspelt names of properties, which Spring Boot would ignore.
  *
- * <p>Each name below `trypact.` must be known. The prefix of the environment variables is shared
- * with the command line and the coordinator, so a variable that resembles a property causes only a
- * warning.
+ * <p>Each name below {@code trypact.} must be known. The prefix of the environment variables is
+ * shared with the command line and the coordinator, so a variable that resembles a property causes
+ * only a warning.
  */
 final class PropertyNames {
   private static final String PREFIX = "trypact";
@@ -50,7 +50,7 @@ final class PropertyNames {
   private static void checkProperty(String name, List<String> known) {
     if (known.stream().noneMatch(property -> relaxed(property).equals(relaxed(name)))) {
       throw new IllegalStateException(
-          "the property %s is unknown; allowed: %s".formatted(name, String.join(", ", known)));
+          "the property %s is unknown; use one of %s".formatted(name, String.join(", ", known)));
     }
   }
 
@@ -76,7 +76,10 @@ final class PropertyNames {
     }
   }
 
-  /** Returns the form in which Spring Boot compares names, so that `tokenFile` is `token-file`. */
+  /**
+   * Returns the form in which Spring Boot compares names, so that {@code tokenFile} is {@code
+   * token-file}.
+   */
   private static String relaxed(String name) {
     return name.toLowerCase(Locale.ROOT).replaceAll("[-_]", "");
   }

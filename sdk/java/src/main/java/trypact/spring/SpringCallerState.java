@@ -13,7 +13,7 @@ import org.springframework.util.ClassUtils;
 import trypact.internal.CallerState;
 
 /**
- * Shows the client the transactions of Spring. {@link CallerState} loads it by its name. The nested
+ * Shows Spring's transactions to the client. {@link CallerState} loads it by its name. The nested
  * classes are loaded only if the application has their libraries.
  */
 final class SpringCallerState implements CallerState {
@@ -58,7 +58,9 @@ final class SpringCallerState implements CallerState {
       return SpringScope.CURRENT.get() != null;
     }
 
-    /** The manager of JPA binds this holder too, for as long as its transaction is open. */
+    /**
+     * The JPA transaction manager binds this holder too, for as long as its transaction is open.
+     */
     static boolean holdsConnection(DataSource pool) {
       return TransactionSynchronizationManager.getResource(pool) instanceof ConnectionHolder holder
           && holder.getConnectionHandle() != null;
@@ -66,7 +68,7 @@ final class SpringCallerState implements CallerState {
   }
 
   /**
-   * Spring lets a session of Hibernate keep its connection from the first query until it is closed,
+   * Spring lets a Hibernate session keep its connection from the first query until it is closed,
    * which with open-in-view is the end of the request.
    */
   private static final class Hibernate {

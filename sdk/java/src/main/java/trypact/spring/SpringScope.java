@@ -28,7 +28,7 @@ import trypact.participant.Refuse;
  * it than under a controller fails the call, even if the handler catches the exception.
  *
  * <p>A monitor or an ignored timeout may be harmless. So they fail only a Try that can be
- * cancelled, and cause a warning in the other calls, which the coordinator would repeat for ever.
+ * cancelled, and cause a warning in the other calls, which the coordinator would retry forever.
  */
 final class SpringScope {
   static final ThreadLocal<SpringScope> CURRENT = new ThreadLocal<>();
@@ -156,7 +156,7 @@ final class SpringScope {
       if (!permitsSeparate && !wanted.isReadOnly()) {
         throw reject(
             wanted,
-            "would write outside of the fence, and again in each repeated call;"
+            "would write outside of the fence, and again in each retry;"
                 + " let it join, make it readOnly, or call it in SpringTransactions.outsideFence");
       }
       Object begun = call.proceed();

@@ -32,12 +32,20 @@ public final class SpringTransactions implements LocalTransactions {
   private final Router router;
   private boolean hasReplicas;
 
-  /** Throws IllegalArgumentException unless the application has the {@link TransactionGuard}. */
+  /**
+   * Uses the manager's default isolation level and timeout.
+   *
+   * @throws IllegalArgumentException unless the application has the {@link TransactionGuard}
+   */
   public SpringTransactions(PlatformTransactionManager manager, DataSource database) {
     this(manager, database, DEFAULTS);
   }
 
-  /** The function returns the isolation level and the timeout of a call, or null for defaults. */
+  /**
+   * Uses an isolation level and a timeout that depend on the call.
+   *
+   * @param definitions returns the settings for a call, or null for the defaults
+   */
   public SpringTransactions(
       PlatformTransactionManager manager,
       DataSource database,
@@ -56,7 +64,7 @@ public final class SpringTransactions implements LocalTransactions {
   /**
    * Returns the current targets of a routing DataSource by their lookup keys, as the databases of a
    * {@link Participant}. It supports Spring's AbstractRoutingDataSource, and the
-   * DynamicRoutingDataSource behind the annotation DS of MyBatis-Plus.
+   * DynamicRoutingDataSource behind MyBatis-Plus's {@code @DS}.
    *
    * @param select sets the router's lookup key for this thread
    * @param clear removes that key
@@ -96,7 +104,7 @@ public final class SpringTransactions implements LocalTransactions {
 
   /**
    * Runs code that may use REQUIRES_NEW, NOT_SUPPORTED or another transaction manager in a handler.
-   * Such writes remain after a refusal, and happen again when the call is repeated.
+   * Such writes remain after a refusal, and happen again when the call is retried.
    */
   public static <T> T outsideFence(Callable<T> code) throws Exception {
     SpringScope scope = SpringScope.CURRENT.get();

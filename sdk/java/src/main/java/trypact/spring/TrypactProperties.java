@@ -12,8 +12,9 @@ import org.springframework.core.env.ConfigurableEnvironment;
 import trypact.client.Services;
 
 /**
- * The properties `trypact.*`, which `spring-configuration-metadata.json` describes for IDEs. A
- * property that is missing or empty is null. No error quotes a value, because it may be a secret.
+ * The properties {@code trypact.*}, which {@code spring-configuration-metadata.json} describes for
+ * IDEs. A property that is missing or empty is null. No error quotes a value, because it may be a
+ * secret.
  */
 final class TrypactProperties {
   static final String URL = "trypact.url";
@@ -40,9 +41,9 @@ final class TrypactProperties {
           SIGNING_SECRET);
 
   private static final String OLD_REQUEST_TIMEOUT = "trypact.deadline";
-  private static final String ALLOWED_SERVICES =
-      "; allowed: the base URLs of the services that receive transactions, such as"
-          + " http://storage,https://account:8443, or the word none";
+  private static final String SERVICES_REMEDY =
+      "; set it to the base URLs of the services that receive transactions, such as"
+          + " http://storage,https://account:8443, or to the word none";
 
   // A name, or an address of IPv4 or IPv6.
   private static final String HOST_PATTERN = "[A-Za-z0-9.-]+|[0-9A-Fa-f]*(:[0-9A-Fa-f.]*){2,}";
@@ -81,7 +82,9 @@ final class TrypactProperties {
     rejectContradictions();
   }
 
-  /** Whether the coordinator calls a URL of `trypact participant add` instead of an instance. */
+  /**
+   * Whether the coordinator calls a URL of {@code trypact participant add} instead of an instance.
+   */
   boolean hasFixedUrl() {
     return signingSecret != null;
   }
@@ -90,7 +93,7 @@ final class TrypactProperties {
   Services services() {
     if (services == null) {
       throw invalid(
-          SERVICES, "is missing, but Feign or RestPropagation needs it" + ALLOWED_SERVICES);
+          SERVICES, "is missing, but Feign or RestPropagation needs it" + SERVICES_REMEDY);
     }
     return services;
   }
@@ -123,17 +126,17 @@ final class TrypactProperties {
     try {
       return text.equals("none") ? Services.none() : Services.of(urls);
     } catch (IllegalArgumentException malformed) {
-      throw invalid(SERVICES, "is invalid" + ALLOWED_SERVICES);
+      throw invalid(SERVICES, "is invalid" + SERVICES_REMEDY);
     }
   }
 
   private URI readUrl() {
-    String allowed =
-        "; allowed: the coordinator's address for HTTP, such as http://127.0.0.1:7080 for"
+    String remedy =
+        "; set it to the coordinator's HTTP address, such as http://127.0.0.1:7080 for"
             + " `trypact dev`";
     String text = read(URL);
     if (text == null) {
-      throw invalid(URL, "is missing" + allowed);
+      throw invalid(URL, "is missing" + remedy);
     }
     try {
       URI parsed = new URI(text);
@@ -143,7 +146,7 @@ final class TrypactProperties {
     } catch (URISyntaxException malformed) {
       // Its message would quote the URL.
     }
-    throw invalid(URL, "is invalid" + allowed);
+    throw invalid(URL, "is invalid" + remedy);
   }
 
   private Path readTokenFile() {
@@ -153,7 +156,8 @@ final class TrypactProperties {
     }
     Path file = Path.of(text);
     if (!Files.isReadable(file) || Files.isDirectory(file)) {
-      throw invalid(TOKEN_FILE, "names no readable file; allowed: the path of a file with a token");
+      throw invalid(
+          TOKEN_FILE, "names no readable file; set it to the path of a file with a token");
     }
     return file;
   }
@@ -170,8 +174,7 @@ final class TrypactProperties {
         return duration;
       }
     }
-    throw invalid(
-        REQUEST_TIMEOUT, "is invalid; allowed: a positive time with its unit, such as 60s");
+    throw invalid(REQUEST_TIMEOUT, "must be a positive time with its unit, such as 60s");
   }
 
   private int readPort() {
@@ -180,7 +183,7 @@ final class TrypactProperties {
       return 0;
     }
     if (!text.matches("\\d{1,5}") || Integer.parseInt(text) > 65535) {
-      throw invalid(PORT, "is invalid; allowed: 1 to 65535, or 0 for a free port");
+      throw invalid(PORT, "must be from 1 to 65535, or 0 for a free port");
     }
     return Integer.parseInt(text);
   }
@@ -188,7 +191,7 @@ final class TrypactProperties {
   private String readHost() {
     String text = read(HOST);
     if (text != null && !text.matches(HOST_PATTERN)) {
-      throw invalid(HOST, "is invalid; allowed: a name or an address, without a scheme or a port");
+      throw invalid(HOST, "must be a name or an address, without a scheme or a port");
     }
     return text;
   }
@@ -207,7 +210,7 @@ final class TrypactProperties {
               .formatted(SIGNING_SECRET));
     }
     if (!hasFixedUrl() && host != null && host.matches("[0.:]+")) {
-      throw invalid(HOST, "is a wildcard; allowed: an address that the coordinator can call");
+      throw invalid(HOST, "is a wildcard; set it to an address that the coordinator can call");
     }
   }
 }

@@ -46,8 +46,8 @@ import trypact.participant.Refuse;
 import trypact.participant.Work;
 
 /**
- * Needs a coordinator at TRYPACT_URL. It has the participant `bank` with the tcc action `debit`,
- * the secret TRYPACT_SIGNING_SECRET, and the URL http://127.0.0.1:PORT/trypact.
+ * Needs a coordinator at TRYPACT_URL. It has the participant {@code bank} with the tcc action
+ * {@code debit}, the secret TRYPACT_SIGNING_SECRET, and the URL http://127.0.0.1:PORT/trypact.
  */
 @EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
 @Timeout(120)

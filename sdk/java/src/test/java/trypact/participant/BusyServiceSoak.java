@@ -31,7 +31,7 @@ import trypact.spring.ParticipantConfigurer;
 
 /**
  * An order service that is also a participant takes concurrent orders on a busy PostgreSQL. Maven
- * runs this class only with `-Dtest=BusyServiceSoak`.
+ * runs this class only with {@code -Dtest=BusyServiceSoak}.
  */
 class BusyServiceSoak {
   private static final int ORDERS = 500;
@@ -167,7 +167,7 @@ class BusyServiceSoak {
       }
       assertEquals(
           "0 0 " + ORDERS, database.query("SELECT concat_ws(' ', free, held, sold) FROM stock"));
-      assertEquals(List.of(), log.containing("the coordinator repeats the call"));
+      assertEquals(List.of(), log.containing("the coordinator retries the call"));
     } finally {
       isOver.set(true);
       threads.shutdown();

@@ -24,7 +24,7 @@ import trypact.Operation;
 import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
 
-/** Sends each statement of the library through Druid's pool with its filter `wall`. */
+/** Sends each statement of the library through Druid's pool with its filter {@code wall}. */
 @EnabledIfEnvironmentVariable(named = DruidTest.VARIABLE, matches = ".+")
 class DruidTest {
   static final String VARIABLE = "TRYPACT_TEST_DRUID";

@@ -210,7 +210,7 @@ class ParticipantTest {
   @Test
   void resultThatIsTooLargeFailsATryWithTheReason() throws Exception {
     String answer = tryWith(call -> call.result("界".repeat(30_000)));
-    assertTrue(answer.contains("'theresulthas90002bytes;allowed:atmost65536'"), answer);
+    assertTrue(answer.contains("'theresulthas90002bytes,butmusthaveatmost65536'"), answer);
     assertTrue(answer.contains("'failed':true"), answer);
     assertEquals("0 REFUSED", database.state(xid));
   }

@@ -217,7 +217,7 @@ class AutoConfigurationTest {
           TRYPACT_URL=                                | trypact.url (or TRYPACT_URL) is missing
           TRYPACT_URL=127.0.0.1:7080                  | such as http://127.0.0.1:7080
           TRYPACT_URL=http://ada:hidden@host          | trypact.url (or TRYPACT_URL) is invalid
-          --trypact.tokn=hidden                       | trypact.tokn is unknown; allowed: trypact.url
+          --trypact.tokn=hidden                       | trypact.tokn is unknown; use one of trypact.url
           --trypact.signing-secret=hidden             | trypact.participant.signing-secret
           TRYPACT_TOKEN=hidden TRYPACT_TOKEN_FILE=pom.xml | set only one of them
           --trypact.tokenFile=missing                 | names no readable file

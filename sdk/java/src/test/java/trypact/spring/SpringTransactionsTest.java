@@ -72,7 +72,7 @@ class SpringTransactionsTest {
     String xid;
   }
 
-  /** Is always dirty, because its attribute has no `equals`. */
+  /** Is always dirty, because its attribute has no {@code equals}. */
   @Entity
   @Table(name = "effect")
   static class Converted {

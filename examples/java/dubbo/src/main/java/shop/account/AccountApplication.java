@@ -6,7 +6,7 @@ import org.springframework.context.annotation.Bean;
 import shop.account.AccountService.Debit;
 import trypact.spring.ParticipantConfigurer;
 
-/** Joins the transactions of its callers, and is the participant `account`. */
+/** Joins the transactions of its callers, and is the participant {@code account}. */
 @SpringBootApplication
 @EnableDubbo
 public class AccountApplication {

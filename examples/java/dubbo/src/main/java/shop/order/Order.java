@@ -1,6 +1,6 @@
 package shop.order;
 
-/** The caller chooses the id, so that a repeated request places no second order. */
+/** The caller chooses the id, so that a duplicate request places no second order. */
 record Order(long id, String user, String item, int count) {
   Order {
     if (user == null || user.length() > 64 || item == null || item.length() > 64 || count <= 0) {

@@ -5,7 +5,7 @@ import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.context.annotation.Bean;
 import trypact.spring.ParticipantConfigurer;
 
-/** Starts the transactions, and is the participant `order`, which stores their orders. */
+/** Starts the transactions, and is the participant {@code order}, which stores their orders. */
 @SpringBootApplication
 @EnableDubbo
 public class OrderApplication {

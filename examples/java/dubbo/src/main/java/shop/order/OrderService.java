@@ -14,7 +14,7 @@ import trypact.participant.Call;
 
 @Service
 class OrderService {
-  /** The decision is UNDECIDED if the request must be repeated. */
+  /** The decision is UNDECIDED if the request must be retried. */
   record Result(Decision decision, String reason) {}
 
   private final Client client;

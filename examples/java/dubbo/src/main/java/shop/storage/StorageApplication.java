@@ -6,7 +6,7 @@ import org.springframework.context.annotation.Bean;
 import shop.storage.StorageService.Line;
 import trypact.spring.ParticipantConfigurer;
 
-/** Joins the transactions of its callers, and is the participant `storage`. */
+/** Joins the transactions of its callers, and is the participant {@code storage}. */
 @SpringBootApplication
 @EnableDubbo
 public class StorageApplication {

@@ -5,7 +5,7 @@ import org.springframework.context.annotation.Bean;
 import shop.account.AccountService.Payment;
 import trypact.spring.ParticipantConfigurer;
 
-/** The participant `account`, which takes the money of an order. */
+/** The participant {@code account}, which takes the money of an order. */
 @SpringBootApplication
 public class AccountApplication {
   @Bean

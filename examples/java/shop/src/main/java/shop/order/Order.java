@@ -1,6 +1,6 @@
 package shop.order;
 
-/** A row of `orders`. MyBatis sets the id when it inserts the row. */
+/** A row of {@code orders}. MyBatis sets the id when it inserts the row. */
 class Order {
   long id;
   final String xid;

@@ -7,7 +7,7 @@ import shop.order.OrderService.CartChanged;
 import shop.order.OrderService.CouponUsed;
 import trypact.spring.ParticipantConfigurer;
 
-/** Starts the transactions, and is the participant `order`, which stores their orders. */
+/** Starts the transactions, and is the participant {@code order}, which stores their orders. */
 @SpringBootApplication
 @EnableFeignClients
 public class OrderApplication {

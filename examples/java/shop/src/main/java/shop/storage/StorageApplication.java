@@ -8,7 +8,7 @@ import shop.storage.StorageService.Reservation;
 import trypact.spring.ParticipantConfigurer;
 import trypact.spring.RestPropagation;
 
-/** The participant `storage`, which reserves the goods of an order. */
+/** The participant {@code storage}, which reserves the goods of an order. */
 @SpringBootApplication
 public class StorageApplication {
   @Bean

@@ -18,7 +18,7 @@ import org.springframework.web.context.WebApplicationContext;
 import shop.order.Draft.Line;
 import tools.jackson.databind.json.JsonMapper;
 
-/** Needs a `trypact dev` of its own, and DATABASE_URL with a database that has the fence. */
+/** Needs a {@code trypact dev} of its own, and DATABASE_URL with a database that has the fence. */
 @SpringBootTest(properties = "service=order")
 @Import(StandIns.class)
 class CheckoutTest {

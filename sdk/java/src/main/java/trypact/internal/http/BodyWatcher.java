@@ -17,7 +17,7 @@ public final class BodyWatcher {
   // For all streams, because some clients return a new stream over the same connection each time.
   private long receivedBytes;
 
-  /** The `headers` are those of the response, and `method` is that of the request. */
+  /** The {@code headers} are those of the response, and {@code method} is that of the request. */
   public BodyWatcher(OutgoingCall call, String method, int status, UnaryOperator<String> headers) {
     this.call = call;
     this.expectedBytes = expectedBytes(method, status, headers);

@@ -48,7 +48,7 @@ public final class Routines {
     return CharacterSets.withReason(connection, name, answer);
   }
 
-  /** Calls `trypact_end_all`, and returns the answer for each outcome. */
+  /** Calls {@code trypact_end_all}, and returns the answer for each outcome. */
   public static List<String> endAll(Connection connection, String outcomes) throws SQLException {
     String[] records = call(connection, "end_all", outcomes).split("\u001e");
     var answers = new ArrayList<String>();
@@ -58,7 +58,10 @@ public final class Routines {
     return answers;
   }
 
-  /** Sets the savepoint for {@link #requireUnbroken}. Druid's filter `wall` forbids that in SQL. */
+  /**
+   * Sets the savepoint for {@link #requireUnbroken}. Druid's filter {@code wall} forbids that in
+   * SQL.
+   */
   public static Savepoint mark(Connection connection) throws SQLException {
     return connection.setSavepoint("trypact_handler");
   }
@@ -77,7 +80,7 @@ public final class Routines {
     }
   }
 
-  /** Undoes the limit that `trypact_enter` sets on MySQL, where it outlasts a rollback. */
+  /** Undoes the limit that {@code trypact_enter} sets on MySQL, where it outlasts a rollback. */
   public static void restoreLockWait(Connection connection, Throwable failure) {
     try (var statement = connection.createStatement()) {
       if (!isPostgres(connection)) {
