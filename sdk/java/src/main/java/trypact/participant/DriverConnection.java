@@ -43,12 +43,29 @@ final class DriverConnection implements AutoCloseable {
       // Also beforehand, because PgBouncer cancels only for a client that is still connected.
       invoke(connection, "cancelQuery");
     }
+    if (canceller != null) {
+      detachCanceller();
+    }
     connection.abort(Runnable::run);
     if (executor != null) {
       invoke(executor, "sendQueryCancel");
     } else if (canceller != null) {
       invoke(canceller, "statementBegins");
       invoke(canceller, "cancel");
+    }
+  }
+
+  /**
+   * Keeps the driver from closing the canceller. The abort wakes the handler's thread, which may
+   * close all statements of the connection, and a closed statement silently cancels nothing.
+   */
+  private void detachCanceller() {
+    try {
+      MYSQL
+          .getMethod("unregisterStatement", Class.forName("com.mysql.cj.jdbc.JdbcStatement"))
+          .invoke(connection, canceller);
+    } catch (ReflectiveOperationException error) {
+      LOG.log(DEBUG, "the running statement may not be cancelled", error);
     }
   }
 
