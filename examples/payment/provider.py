@@ -7,7 +7,7 @@
     late      stays "processing" until `POST /approve/KEY`
     lost      is paid, and its webhook is lost
 
-docs/how-to/pay-through-a-provider.md shows how to run it.
+docs/how-to/payment-providers.md shows how to run it.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """A shop that pays through a slow provider, whose webhook can be early, repeated, late or lost.
 
-docs/how-to/pay-through-a-provider.md explains the program, and shows how to run it.
+docs/how-to/payment-providers.md explains the program, and shows how to run it.
 """
 
 import asyncio

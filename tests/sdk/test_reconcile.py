@@ -727,7 +727,7 @@ async def differs(read: Callable[[], Awaitable[object]], before: object) -> bool
 async def test_copy_of_a_database_runs_calls_unless_its_fence_id_is_cleared(
     site: Site, tmp_path: Path, is_cleared: bool
 ) -> None:
-    checklist = (ROOT / "docs/how-to/production.md").read_text()
+    checklist = (ROOT / "docs/how-to/production-checklist.md").read_text()
     (clear,) = re.findall(r"(?s)```sql\n(.*?)```", checklist)
     await site.transfer("first")
     (tmp_path / "staging").mkdir()

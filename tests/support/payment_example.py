@@ -13,7 +13,7 @@ from tests.support.sandbox import Sandbox
 from tests.support.servers.process import free_address
 from tests.support.waiting import SECONDS_MAX, wait_until
 
-PAGE = "docs/how-to/pay-through-a-provider.md"
+PAGE = "docs/how-to/payment-providers.md"
 
 
 def check_payment_cases(sandbox: Sandbox, tree: Path) -> None:

@@ -432,7 +432,7 @@ class Coordinator:
             log.warning(
                 "a failover can lose decisions, because no standby of the journal is synchronous",
                 standbys=", ".join(status.asynchronous_standbys),
-                remedy="set synchronous_standby_names; see docs/how-to/several-coordinators.md",
+                remedy="set synchronous_standby_names; see docs/how-to/high-availability.md",
             )
         self.asynchronous_standbys = status.asynchronous_standbys
         self.history.loss = status.loss

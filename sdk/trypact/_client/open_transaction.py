@@ -57,7 +57,7 @@ def _check_thread(name: str) -> None:
                 "Leave atomic() first, and exempt the view from ATOMIC_REQUESTS with "
                 "@transaction.non_atomic_requests. Then write your rows in "
                 "execute(..., store=function), or in a branch. If no row depends on the decision, "
-                "pass independent=True. See docs/how-to/own-rows.md"
+                "pass independent=True. See docs/how-to/local-writes.md"
             )
 
 

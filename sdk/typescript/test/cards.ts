@@ -1,4 +1,4 @@
-// The recipe of docs/how-to/pay-through-a-provider.md, for tests/sdk/languages/test_provider.py.
+// The recipe of docs/how-to/payment-providers.md, for tests/sdk/languages/test_provider.py.
 
 import { type Branch, type Client, type Participant, Refuse } from "../src/index.js";
 

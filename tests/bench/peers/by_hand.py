@@ -36,7 +36,7 @@ median of these ratios. A ratio in parentheses is **inconclusive**, because
 * **Hot row:** both are ahead of the forms that commit each call alone: plain functions, Go and
   Spring.
 * **Sold out:** both are ahead of the same three forms. These also try and cancel at the payee,
-  whereas the peers stop at the refusal. [With `after`](../how-to/branches.md#a-flash-sale), Go
+  whereas the peers stop at the refusal. [With `after`](../how-to/branch-kinds.md#a-flash-sale), Go
   reached 231 per second.
 * **64 clients, as a saga:** DTM is ahead of the same three forms.
 

@@ -9,7 +9,7 @@ from tests.bench.results import PROCESSES, BenchmarkResults, Table, Transfer, Tr
 from tests.bench.transfer.loads import DATABASES, KINDS, MAIN, USUAL, describe, title
 
 # The pages with blocks that `make bench` rewrites.
-PAGES = ("docs/how-to/size-a-deployment.md", "docs/how-to/choose-a-handler.md")
+PAGES = ("docs/how-to/capacity-planning.md", "docs/how-to/choose-a-handler.md")
 _BLOCK = re.compile(r"(<!-- make bench: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 # In the order of the guide "Choose a handler".
 _CHOICES = ("counter", "statement", "plain", "async", "session", "django", "batch")

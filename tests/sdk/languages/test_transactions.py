@@ -222,7 +222,7 @@ def check_decision_inside_transaction_warns_once(shop: Service) -> None:
     shop.get("/decide")
     shop.process.wait_for("decided inside")
     parts = shop.process.output.split("decided outside")
-    assert [part.count("docs/how-to/own-rows.md") for part in parts] == [0, 1]
+    assert [part.count("docs/how-to/local-writes.md") for part in parts] == [0, 1]
 
 
 async def check_java_batches_pass_conformance(shop: Service) -> None:

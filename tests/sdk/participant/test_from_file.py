@@ -49,7 +49,7 @@ confirm.sql = "UPDATE stock SET held = held - :n WHERE sku = :sku"
 cancel.sql = "UPDATE stock SET free = free + :n, held = held - :n WHERE sku = :sku"
 '''
 TABLES = (ROOT / "examples/file/stock.sql").read_text().splitlines()
-GUIDE = sections("docs/how-to/participant-from-a-file.md")
+GUIDE = sections("docs/how-to/declarative-participants.md")
 SCHEMA = jsonschema.Draft7Validator(
     json.loads((ROOT / "sdk/trypact/participant.schema.json").read_text())
 )

@@ -138,7 +138,7 @@ class Patroni:
 
     @property
     def url(self) -> str:
-        """The URL of all hosts, as docs/how-to/several-coordinators.md shows it."""
+        """The URL of all hosts, as docs/how-to/high-availability.md shows it."""
         hosts = ",".join(f"127.0.0.1:{node.port}" for node in self.nodes)
         return f"postgresql://postgres@{hosts}/postgres?target_session_attrs=read-write"
 

@@ -1,4 +1,4 @@
-"""A journal URL with several hosts, as in docs/how-to/several-coordinators.md."""
+"""A journal URL with several hosts, as in docs/how-to/high-availability.md."""
 
 import asyncio
 import contextlib

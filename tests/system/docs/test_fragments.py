@@ -163,7 +163,7 @@ def test_fragments_of_all_pages_are_run() -> None:
         "docs/explanation/reading-the-sample-application.md",
         "docs/how-to/choose-a-handler.md",
         "docs/how-to/counters.md",
-        "docs/how-to/pay-through-a-provider.md",
+        "docs/how-to/payment-providers.md",
         "docs/reference/brokers.md",
         "docs/tutorial/fastapi.md",
     }
@@ -196,7 +196,7 @@ async def test_payloads_page_fragment_returns_typed_result(rows: SqlAlchemyFence
 async def test_payload_page_fragments_accept_and_reject_unknown_fields(
     rows: SqlAlchemyFence,
 ) -> None:
-    (added,) = fragments("docs/how-to/change-a-payload.md", "Add a field")
+    (added,) = fragments("docs/how-to/versioning.md", "Add a field")
     (strict,) = fragments("docs/how-to/payloads.md", "Invalid payloads")
     inventory, strict_inventory = (
         trypact.Participant(name, fence=rows) for name in ("inventory", "strict_inventory")
@@ -323,7 +323,7 @@ async def test_client_page_fragment_starts_new_attempt_only_after_refusal(
 async def test_production_page_celery_task_starts_a_new_attempt_after_a_cancel(
     rows: SqlAlchemyFence, coordinator: str
 ) -> None:
-    (task,) = fragments("docs/how-to/production.md", "Web servers and task queues")
+    (task,) = fragments("docs/how-to/production-checklist.md", "Web servers and task queues")
     (payments,) = taking("payments.charge", rows=rows)
     # Celery passes its own object as `self`, because of `bind=True`.
     app = SimpleNamespace(task=lambda **options: lambda function: function)

@@ -31,7 +31,7 @@ REGISTERED = "is registered with the coordinator"
 
 def test_branches_page_mixed_example_prints_shown_output(sandbox: Sandbox) -> None:
     sandbox.start_coordinator()
-    script, *runs = sections("docs/how-to/branches.md")["All four kinds in one transaction"]
+    script, *runs = sections("docs/how-to/branch-kinds.md")["All four kinds in one transaction"]
     sandbox.save([script])
 
     assert runs
@@ -41,7 +41,9 @@ def test_branches_page_mixed_example_prints_shown_output(sandbox: Sandbox) -> No
 
 def test_branches_page_pivot_example_prints_shown_output(sandbox: Sandbox) -> None:
     sandbox.start_coordinator()
-    script, *runs = sections("docs/how-to/branches.md")["Pivot: a step that cannot be compensated"]
+    script, *runs = sections("docs/how-to/branch-kinds.md")[
+        "Pivot: a step that cannot be compensated"
+    ]
     sandbox.save([script])
 
     assert runs
@@ -78,7 +80,7 @@ async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None
 async def test_provider_page_approval_example_prints_the_shown_output(
     sandbox: Sandbox, database: str, request: pytest.FixtureRequest
 ) -> None:
-    blocks = sections("docs/how-to/pay-through-a-provider.md")["Long-running operations"]
+    blocks = sections("docs/how-to/payment-providers.md")["Long-running operations"]
     if database == "postgresql":
         url = request.getfixturevalue("postgres_url")
         sandbox.environment["LOANS_DATABASE"] = url.replace(
@@ -104,7 +106,7 @@ async def test_provider_page_approval_example_prints_the_shown_output(
 
 
 def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: str) -> None:
-    page = sections("docs/how-to/several-coordinators.md")
+    page = sections("docs/how-to/high-availability.md")
     (start,), (workers,), (list_, shown) = (
         page[title] for title in ("Several coordinators", "Several cores of one machine", "State")
     )
@@ -208,7 +210,7 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
 def test_branches_page_lists_all_parameters(
     describe: Callable[..., Any],
 ) -> None:
-    page = (ROOT / "docs/how-to/branches.md").read_text()
+    page = (ROOT / "docs/how-to/branch-kinds.md").read_text()
     words = set(inspect.signature(describe).parameters) - {"action", "payload"}
 
     assert f"| `{describe.__name__}` |" in page
@@ -234,7 +236,7 @@ def test_production_page_shows_current_defaults() -> None:
         return dict(re.findall(pattern, (ROOT / page).read_text(), re.MULTILINE))
 
     row = r"^\| `(--[a-z-]+)`[^|]* \| `(\w+)`"
-    shown = defaults("docs/how-to/production.md", row)
+    shown = defaults("docs/how-to/production-checklist.md", row)
     entry = r"^\* \*\*`(--[a-z-]+)`\*\* \(`\w+`, default `(\w+)`"
     actual = defaults("docs/reference/configuration.md", entry)
 

@@ -24,7 +24,7 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 
 pytestmark = pytest.mark.processes
 
-PAGE = sections("docs/how-to/own-rows.md")
+PAGE = sections("docs/how-to/local-writes.md")
 SECRET = "whsec_" + "c2VjcmV0" * 4
 # The steps of own_rows/faults.py: before and after the Tries, the function, and the report.
 STEPS = 6

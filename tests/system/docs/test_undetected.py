@@ -31,7 +31,7 @@ from tests.support.pages import sections
 from tests.support.servers.redis import RedisServer
 from tests.support.waiting import SECONDS_MAX, wait_until
 
-PAGE = sections("docs/reference/undetected.md")
+PAGE = sections("docs/reference/pitfalls.md")
 UNLOCKED_READ = "Reads without a row lock"
 OUTSIDE_WRITE = "Writes outside a handler"
 API_CALL = "API calls without an ExternalFence"

@@ -85,7 +85,7 @@ EXAMPLES = [
         '{"buyer": "ada", "cents": %s}',
         page="tutorial/first-transaction.md",
     ),
-    Example("trip.py", "add_miles", '{"miles": %s}', page="how-to/branches.md"),
+    Example("trip.py", "add_miles", '{"miles": %s}', page="how-to/branch-kinds.md"),
     Example("hotel.py", "hold", '{"nights": %s}', page="how-to/client.md"),
     Example("hotel.py", "charge", '{"cents": %s}', page="how-to/client.md"),
     Example("stock.py", "reserve", '{"n": %s}', page="how-to/http-initiators.md"),
@@ -93,7 +93,7 @@ EXAMPLES = [
         "loans.py",
         "lend",
         '{"borrower": "ada", "cents": %s}',
-        page="how-to/pay-through-a-provider.md",
+        page="how-to/payment-providers.md",
     ),
     Example("warehouse.py", "reserve", '{"pieces": %s}', page="how-to/test-your-participant.md"),
 ]

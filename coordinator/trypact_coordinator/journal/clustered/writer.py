@@ -237,7 +237,7 @@ class Writer(ABC):
             log.warning(
                 "earlier transactions wait until all coordinators have confirmed the failover",
                 silent=", ".join(silent),
-                remedy="connect them to the new primary; see docs/how-to/several-coordinators.md",
+                remedy="connect them to the new primary; see docs/how-to/high-availability.md",
             )
         return silent
 

@@ -197,7 +197,7 @@ class FenceIds:
             f"right database, and if {found} is {'renamed' if twin else 'the right fence'}, run "
             f"`trypact participant accept-fence {name} {found} --reason TEXT`"
         )
-        error += "; a copy needs an id of its own, see docs/how-to/tenants.md" if twin else ""
+        error += "; a copy needs an id of its own, see docs/how-to/multi-tenancy.md" if twin else ""
         if self._logged.get(name) != found:
             self._logged[name] = found
             log.error("an instance has another fence", endpoint=endpoint.address, error=error)

@@ -1,6 +1,6 @@
 package main
 
-// The recipe of docs/how-to/pay-through-a-provider.md, for tests/sdk/languages/test_provider.py.
+// The recipe of docs/how-to/payment-providers.md, for tests/sdk/languages/test_provider.py.
 
 import (
 	"context"

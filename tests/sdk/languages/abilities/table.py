@@ -4,7 +4,7 @@ import re
 
 from tests.support.repository import ROOT
 
-PAGE = ROOT / "docs" / "reference" / "languages.md"
+PAGE = ROOT / "docs" / "reference" / "feature-support.md"
 _CELLS = {"yes": True, "no": False}
 
 

@@ -316,7 +316,7 @@ public final class Client extends ClientLink.Holder {
           .log(
               System.Logger.Level.WARNING,
               "a decision is requested inside an open Spring transaction, whose rollback would"
-                  + " not undo it; write your rows in a branch, as in docs/how-to/own-rows.md",
+                  + " not undo it; write your rows in a branch, as in docs/how-to/local-writes.md",
               new Throwable("the decision is requested here"));
     }
   }
