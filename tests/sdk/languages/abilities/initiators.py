@@ -101,7 +101,7 @@ def call(url: str, *steps: Step, **fields: object) -> Step:
 
 
 def order(basket: int, *steps: Step) -> Step:
-    """The local transaction of the guide "Your own rows"; the steps precede its commit."""
+    """The local transaction of the guide on local writes; the steps precede its commit."""
     return {"do": "order", "basket": basket, "steps": steps}
 
 

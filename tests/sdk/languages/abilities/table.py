@@ -1,4 +1,4 @@
-"""Reads the tables of the page "Abilities by language", which the tests of this folder verify."""
+"""Reads the tables of the page on feature support, which the tests of this folder verify."""
 
 import re
 

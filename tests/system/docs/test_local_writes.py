@@ -1,4 +1,4 @@
-"""The guide "Your own rows" with Django under gunicorn, judged by its orders and payments."""
+"""The guide on local writes with Django under gunicorn, judged by its orders and payments."""
 
 import json
 import os
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.processes
 
 PAGE = sections("docs/how-to/local-writes.md")
 SECRET = "whsec_" + "c2VjcmV0" * 4
-# The steps of own_rows/faults.py: before and after the Tries, the function, and the report.
+# The steps of local_writes/faults.py: before and after the Tries, the function, and the report.
 STEPS = 6
 STEPS_BEFORE_COMMIT = 4
 THREADED = ("--workers=2", "--threads=8")
@@ -88,7 +88,7 @@ class Project:
             "DATABASE_URL": url,
             "TRYPACT_SERVER": self.coordinator,
         }
-        shutil.copytree(Path(__file__).with_name("own_rows"), folder)
+        shutil.copytree(Path(__file__).with_name("local_writes"), folder)
         (folder / "shop").mkdir()
         (folder / "shop/__init__.py").touch()
         for name, shown in files(PAGE["Django"]).items():

@@ -1,4 +1,4 @@
-"""The fragments of the guide "Your own rows" that use SQLAlchemy."""
+"""The fragments of the guide on local writes that use SQLAlchemy."""
 
 from collections.abc import Iterator
 from functools import partial
