@@ -8,7 +8,7 @@ scratch="$(mktemp -d)"
 trap 'jobs -p | xargs -r kill; wait; rm -rf "$scratch"' EXIT
 
 project() {
-    printf '\033[1m==>\033[0m %s\n' "the library for $1: a transaction, and the fence's SQL" >&2
+    printf '\033[1m==>\033[0m %s\n' "the $1 library: a transaction, and the fence's SQL" >&2
     mkdir "$scratch/$1"
     cd "$scratch/$1"
 }
@@ -43,7 +43,7 @@ import (
 )
 
 func main() {
-	request := trypact.Request{Name: "go", Branches: []trypact.client.Branch{{Topic: "built"}}}
+	request := trypact.Request{Name: "go", Branches: []trypact.Branch{{Topic: "built"}}}
 	if _, err := trypact.NewClient().Execute(context.Background(), request); err != nil {
 		panic(err)
 	}
