@@ -12,9 +12,7 @@ import trypact.participant.Call;
 import trypact.participant.Participant;
 import trypact.participant.Refuse;
 
-/**
- * The recipe of docs/how-to/payment-providers.md, for tests/sdk/languages/test_provider.py.
- */
+/** The recipe of docs/how-to/payment-providers.md, for tests/sdk/languages/test_provider.py. */
 final class Cards {
   private final Provider provider = new Provider();
 
