@@ -43,8 +43,6 @@ record CoordinatorHttp(
   // The coordinator answers within 20 s, so after this time the connection is probably dead.
   private static final long ATTEMPT_NS = 30 * SECOND_NS;
   private static final Duration BRIEF = Duration.ofSeconds(5);
-  private static final Set<String> CANCELLED =
-      Set.of("BRANCH_REFUSED", "TRANSACTION_CANCELLED", "TRANSACTION_FAILED", "ALREADY_CANCELLED");
   // Other rejections, such as that of an expired token, do not show what an earlier attempt did.
   private static final Set<String> FINAL =
       Set.of(
@@ -175,11 +173,11 @@ record CoordinatorHttp(
   private TrypactException errorOf(String xid, JsonNode problem) {
     String code = problem.path("code").asText();
     String detail = problem.path("detail").asText();
-    if (!CANCELLED.contains(code)) {
+    // Only the response for a cancelled transaction has this field.
+    if (!problem.hasNonNull("transaction")) {
       return new RequestRefused(xid, code, detail);
     }
-    JsonNode fields = problem.get("transaction");
-    Outcome outcome = fields == null ? null : new Outcome(fields, payloads);
-    return new TransactionCancelled(xid, code, detail, problem.path("reason").asText(), outcome);
+    var outcome = new Outcome(problem.get("transaction"), payloads);
+    return new TransactionCancelled(xid, code, detail, outcome);
   }
 }

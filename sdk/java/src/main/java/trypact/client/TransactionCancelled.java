@@ -1,18 +1,17 @@
 package trypact.client;
 
-import java.util.Optional;
-
 /**
- * The transaction is cancelled, which is final. The {@link #code} is "BRANCH_REFUSED" if a
- * participant has refused for a business reason.
+ * The transaction is cancelled, which is final. The {@link #code} is "BRANCH_REFUSED" after a
+ * business refusal, "TRANSACTION_FAILED" after the failure of a participant, and otherwise
+ * "TRANSACTION_CANCELLED".
  */
 public final class TransactionCancelled extends TrypactException {
   private final String reason;
   private final transient Outcome outcome;
 
-  TransactionCancelled(String xid, String code, String detail, String reason, Outcome outcome) {
+  TransactionCancelled(String xid, String code, String detail, Outcome outcome) {
     super(xid, code, detail);
-    this.reason = reason;
+    this.reason = outcome.reason();
     this.outcome = outcome;
   }
 
@@ -24,8 +23,8 @@ public final class TransactionCancelled extends TrypactException {
     return reason;
   }
 
-  /** Returns the cancelled transaction with its branches, if the coordinator has sent it. */
-  public Optional<Outcome> outcome() {
-    return Optional.ofNullable(outcome);
+  /** Returns the cancelled transaction with its branches. Java serialization does not keep it. */
+  public Outcome outcome() {
+    return outcome;
   }
 }

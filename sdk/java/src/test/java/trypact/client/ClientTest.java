@@ -217,7 +217,7 @@ class ClientTest {
     var cancelled =
         assertThrows(TransactionCancelled.class, () -> transaction.execute(debit("refuse")));
     assertEquals("NO", cancelled.reason());
-    Outcome outcome = cancelled.outcome().orElseThrow();
+    Outcome outcome = cancelled.outcome();
     assertEquals("debit", outcome.refusedBranchId());
     assertEquals("", outcome.failedBranchId());
     assertEquals(transaction.xid(), client.get(transaction.xid()).xid());
