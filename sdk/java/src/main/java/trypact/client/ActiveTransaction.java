@@ -98,6 +98,11 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
    * <p>A message or notice has no result, and only the initiator can add one. If it is delivered
    * after a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The branches
    * that it names in {@link Branch#after} must then exist.
+   *
+   * @throws TransactionCancelled if the Try is refused or given up, or the transaction is already
+   *     cancelled
+   * @throws RequestRefused if this request is rejected
+   * @throws OutcomeUnknown if the Try may have run
    */
   public <R> R add(Branch branch, Class<R> resultType) {
     ObjectNode body = branch.encode(client.payloads);

@@ -201,7 +201,11 @@ public final class Client extends ClientLink.Holder {
     return new Transaction(this, name, xid);
   }
 
-  /** Returns the current state of a transaction. */
+  /**
+   * Returns the current state of a transaction without waiting, even if it is cancelled.
+   *
+   * @throws RequestRefused UNKNOWN_TRANSACTION if the coordinator has no such xid
+   */
   public Outcome get(String xid) {
     return new Outcome(coordinator.sendWithRetries("GET", xid, "", null, "xid"), payloads);
   }

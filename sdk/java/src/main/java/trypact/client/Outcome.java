@@ -9,7 +9,7 @@ import trypact.Kind;
 import trypact.State;
 import trypact.internal.Payloads;
 
-/** A transaction as the coordinator has returned it. */
+/** The state of a transaction, with the results of its branches. */
 public final class Outcome {
   /**
    * One branch of the transaction.

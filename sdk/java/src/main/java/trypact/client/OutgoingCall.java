@@ -113,7 +113,7 @@ public final class OutgoingCall {
 
   /**
    * Runs the code that sends one request, in the call's transaction even on another thread. Each
-   * attempt repeats the same call, which then needs a status again. If the code throws after a
+   * attempt retries the same call, which then needs a status again. If the code throws after a
    * successful status, the call has no response, because the application sees an error.
    */
   public <R, E extends Throwable> R attempt(Transaction.Code<R, E> code) throws E {

@@ -60,9 +60,9 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       throw new RequestRefused(
           "",
           "NO_TRANSACTION",
-          "this thread has no transaction. The caller needs Transaction.run and a propagating"
-              + " client that lists this service, as in trypact.services. This service needs a"
-              + " joining filter, and another thread transaction.within");
+          "this thread has no transaction. The caller must call this service inside"
+              + " Transaction.run and list it in trypact.services, and this service needs a"
+              + " joining filter. On another thread, wrap the code in transaction.within");
     }
     scope.transaction().markUsed();
     return scope.transaction();
@@ -204,8 +204,13 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
    * @throws OutcomeUnknown if the transaction may be confirmed; retry with the same xid
    */
   public Outcome execute(Branch... branches) {
-    if (branches.length == 0 || !isEmpty()) {
-      throw new IllegalArgumentException("pass all branches to execute, and at least one");
+    if (branches.length == 0) {
+      throw new IllegalArgumentException("execute needs at least one branch");
+    }
+    if (!isEmpty()) {
+      throw new IllegalArgumentException(
+          "execute cannot follow add or a propagating call; pass all branches to execute, or call"
+              + " commit instead");
     }
     if (isDeclared()) {
       throw new IllegalStateException(
@@ -275,7 +280,12 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     }
   }
 
-  /** Cancels the interactive transaction. */
+  /**
+   * Cancels the interactive transaction, and returns its outcome.
+   *
+   * @throws RequestRefused ALREADY_CONFIRMED if the decision is Confirm
+   * @throws OutcomeUnknown if the coordinator has not responded in time
+   */
   public Outcome rollback(String reason) {
     return rollback(client.coordinator, reason);
   }
@@ -357,7 +367,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     requireOpen();
     String id = delivery.path("id").asText(Branch.freeId(Branch.verbOf(delivery), branchIds));
     if (branchIds.contains(id)) {
-      throw new IllegalArgumentException("the id " + id + " is in use");
+      throw new IllegalArgumentException("the id " + id + " is in use; set another with Branch.id");
     }
     delivery.put("id", id);
     if (!delivery.path("on").asText("confirm").equals("confirm")) {
