@@ -43,7 +43,7 @@ export class Instance {
     return !this.isStopped && this.#registrations.every((each) => each.hasKey);
   }
 
-  /** Whether `stop` was called, or the server has closed. */
+  /** Whether `stop` was called, or the server has closed. @internal */
   get isStopped(): boolean {
     return this.#stopping.signal.aborted;
   }
