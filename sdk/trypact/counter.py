@@ -1,9 +1,9 @@
 """Counters: actions that take an amount from a number in a row, or add one to it.
 
 You name the table, its key and the column, and trypact generates Try, Confirm and Cancel as
-statements. They work with each fence in a SQL database, and share commits as other statements do.
-The participant does not start unless the table can keep the amounts exactly. The attribute `sql` of
-a counter has its statements, by the names of their operations.
+statements. They work with any fence in a SQL database, and share commits as other statements do.
+The participant does not start unless the table can store the amounts exactly. A counter's `sql`
+attribute maps each operation's name to its statement.
 
 Confirm and Cancel follow the declaration of their Try, even if a deploy has changed it since.
 
@@ -69,29 +69,33 @@ def take(
 ) -> "Counter":
     """Return the handler of a tcc or saga action that takes an amount from a number in a row.
 
-    The Try is refused if less than the amount is available (`insufficient`), and otherwise as that
-    of `add`. Cancel gives the amount back.
+    The Try is refused if less than the amount is available (`insufficient`), and for the same
+    reasons as the Try of `add`. Cancel gives the amount back.
 
     Args:
-        table: the table's name without quotes, optionally after its schema: "bank.account".
+        table: the table's name without quotes, optionally with its schema: "bank.account".
         key: the columns of a unique key, whose values are the request's fields of the same names.
             A mapping names another field for each column: `{"id": "payer"}`.
-        amount: the field of the request with the amount: an `int`, or a `Decimal` with `Places`.
-        column: the integer or decimal, if the table has no column for reservations.
+        amount: the request field that holds the amount: an `int`, or a `Decimal` with `Places`.
+        column: the integer or decimal column, if the table has no column for reservations.
         total: instead of `column`, if it includes `reserved`, so that the difference is available.
         free: instead of `column`, if it excludes `reserved`, so that all of it is available.
         reserved: the column that holds the amount from Try to Confirm or Cancel. NULL counts as 0.
         where: the values that the Try requires: `{"active": True, "deleted_at": None}`.
         each: a list in the request, such as "lines", whose elements can have the key and the
             amount. All elements take effect or none does.
-        version: the column with which your ORM detects concurrent changes. Each change of the
-            counter increments it, so that the ORM does not overwrite the amount. False ends the
-            warning about a column such as `lock_version` that has another purpose.
+        version: the column with which your ORM detects concurrent changes (optimistic locking). The
+            counter increments it at each change, so that the ORM does not overwrite the amount.
+            False silences the warning about a column such as `lock_version` that has another use.
         refuse: replaces `insufficient`: a code, or a code and a text.
         missing: replaces `not_found` in the same way.
 
-    Raises ValueError for an empty name, for a column or a field with two roles, and unless it gets
-    either `column`, or `reserved` with one of `total` and `free`.
+    Returns:
+        A counter to pass as `handler=` to `Participant.tcc` or `Participant.saga`.
+
+    Raises:
+        ValueError: a name is empty, a column or field has two roles, `where` or a reason is
+            invalid, or you pass neither `column` alone nor `reserved` with `total` or `free`.
     """
     meaning, column = taken_column(column, free, total, reserved)
     declared = declare_counter(
@@ -131,7 +135,24 @@ def add(
     * the column is NULL (`null_amount`), or cannot hold the sum (`overflow`);
     * a constraint, a trigger or a policy does not allow the change at that moment (`rejected`).
 
-    For the arguments and errors, see `take`.
+    Args:
+        table: the table's name without quotes, optionally with its schema: "bank.account".
+        key: the columns of a unique key, whose values are the request's fields of the same names.
+            A mapping names another field for each column: `{"id": "payee"}`.
+        amount: the request field that holds the amount: an `int`, or a `Decimal` with `Places`.
+        column: the integer or decimal column to which the amount is added.
+        where: the values that the Try requires: `{"active": True}`. A message cannot have it.
+        each: a list in the request, such as "lines", whose elements can have the key and the
+            amount. All elements take effect or none does.
+        version: your ORM's optimistic locking column, as for `take`.
+        missing: replaces `not_found`: a code, or a code and a text.
+
+    Returns:
+        A counter to pass as `handler=` to `Participant.tcc` or `Participant.message`.
+
+    Raises:
+        ValueError: a name is empty, a column or field has two roles, or `where` or `missing` is
+            invalid.
     """
     declared = declare_counter(
         Meaning.ADD,

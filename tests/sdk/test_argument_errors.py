@@ -30,24 +30,42 @@ blocking: Any = redis.Redis()
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
-        (lambda: participant("shop", fence=engine), "fence: is a Engine; allowed: a fence, "),
-        (lambda: participant("shop", fence=fence.SqlAlchemyFence), "fence: is a type; allowed: "),
-        (lambda: participant("shop", fence=None), "fence: is a NoneType; allowed: a fence, "),
-        (lambda: fences.SqlAlchemyFence("sqlite:///shop.db"), "is a str; allowed: an engine"),
-        (lambda: fences.SqlAlchemyFence(async_engine), "engine: allowed: a sync Engine"),
+        (
+            lambda: participant("shop", fence=engine),
+            "fence must be a Fence, such as trypact.fence.SqlAlchemyFence(engine), got a Engine",
+        ),
+        (lambda: participant("shop", fence=fence.SqlAlchemyFence), "(engine), got a type"),
+        (lambda: participant("shop", fence=None), "(engine), got a NoneType"),
+        (
+            lambda: fences.SqlAlchemyFence("sqlite:///shop.db"),
+            "engine must be a SQLAlchemy engine, sessionmaker or scoped session, got a str",
+        ),
+        (lambda: fences.SqlAlchemyFence(async_engine), "engine must be a sync Engine"),
         (
             lambda: fences.AsyncSqlAlchemyFence(engine),
-            "engine: allowed: an engine from `create_async_engine`",
+            "engine must be an AsyncEngine from `create_async_engine`",
         ),
-        (lambda: fences.PsycopgFence(print, application_pool=""), "application_pool: is a str"),
-        (lambda: fences.PsycopgFence("postgresql://"), "connect: is a str; allowed: a function"),
+        (
+            lambda: fences.PsycopgFence(print, application_pool=""),
+            "application_pool must be a psycopg_pool.ConnectionPool, got a str",
+        ),
+        (
+            lambda: fences.PsycopgFence("postgresql://"),
+            "a psycopg.Connection, such as a pool's `connection` method, got a str",
+        ),
         (
             lambda: fences.RedisFence("redis://"),
-            "client: is a builtins.str; allowed: a redis.Redis",
+            "client must be a sync redis.Redis or redis.RedisCluster, got a builtins.str",
         ),
-        (lambda: fences.ExternalFence(engine), "fence: is a Engine; allowed: a fence that"),
-        (lambda: RedisPublisher(blocking), "redis: is a redis.client.Redis; allowed: a client of"),
-        (lambda: RedisSubscription(blocking, "a", "b", "c"), "allowed: a client of redis.asyncio"),
+        (
+            lambda: fences.ExternalFence(engine),
+            "must be the fence that stores the rows, such as a SqlAlchemyFence, got a Engine",
+        ),
+        (
+            lambda: RedisPublisher(blocking),
+            "redis must be a redis.asyncio client, got redis.client.Redis",
+        ),
+        (lambda: RedisSubscription(blocking, "a", "b", "c"), "must be a redis.asyncio client"),
     ],
 )
 def test_constructors_reject_arguments_of_wrong_type(
@@ -61,12 +79,16 @@ def test_constructors_reject_arguments_of_wrong_type(
 @pytest.mark.parametrize(
     ("listen", "others", "message"),
     [
-        ("127.0.0.1:99999", {}, "listen: is '127.0.0.1:99999'; allowed: HOST:PORT"),
-        ("localhost", {}, "listen: is 'localhost'; .*port from 0 to 65535"),
-        ("127.0.0.1:abc", {}, "listen: is '127.0.0.1:abc'; allowed: HOST:PORT"),
-        (7020, {}, "listen: is 7020; allowed: HOST:PORT"),
-        ("127.0.0.1:0", {"coordinator": "localhost"}, "coordinator: is 'localhost'; .*from 1 to"),
-        ("[::]:0", {"advertise": "inventory:0"}, "advertise: is 'inventory:0'; allowed"),
+        ("127.0.0.1:99999", {}, "listen must be HOST:PORT .*, got '127.0.0.1:99999'"),
+        ("localhost", {}, "listen must be .*port from 0 to 65535.*, got 'localhost'"),
+        ("127.0.0.1:abc", {}, "listen must be HOST:PORT .*, got '127.0.0.1:abc'"),
+        (7020, {}, "listen must be HOST:PORT .*, got 7020"),
+        (
+            "127.0.0.1:0",
+            {"coordinator": "localhost"},
+            "coordinator must be .*from 1 to .*, got 'localhost'",
+        ),
+        ("[::]:0", {"advertise": "inventory:0"}, "advertise must be .*, got 'inventory:0'"),
     ],
 )
 def test_participant_serve_rejects_invalid_addresses(
@@ -84,7 +106,7 @@ def test_participant_serve_rejects_invalid_addresses(
     ("given", "message"),
     [
         (trypact.Participant("shop", fence=fence.SqlAlchemyFence(engine)), "is one Participant"),
-        ([engine], "holds a Engine; allowed: Participants"),
+        ([engine], "must contain only Participant objects, got Engine"),
     ],
     ids=["one", "another"],
 )

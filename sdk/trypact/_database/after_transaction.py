@@ -32,12 +32,14 @@ def after_transaction(callback: Callable[[], object]) -> None:
     """Call a function after the running handler's local transaction commits or rolls back.
 
     Use it to release a lock or to evict a cache, because the commit follows the handler's return.
-    The callbacks run in the handler's thread, the last one first, before the call is answered or
+    The callbacks run in the handler's thread, in reverse order, before the call is answered or
     the handler runs again. Their exceptions are only logged, and a crash loses them. The callback
     of an async handler may return an awaitable. The handler's context, such as its session or
     Flask's application context, may have ended.
 
-    Raises ParticipantError outside of the local transaction of a handler or a completer.
+    Raises:
+        TypeError: `callback` is not callable.
+        ParticipantError: no local transaction of a handler or a completer is running.
 
     >>> import threading
     >>> lock = threading.Lock()
@@ -46,12 +48,12 @@ def after_transaction(callback: Callable[[], object]) -> None:
     ...     after_transaction(lock.release)
     """
     if not callable(callback):
-        raise TypeError(f"callback: is a {type(callback).__name__}; allowed: a function")
+        raise TypeError(f"callback must be a function, got a {type(callback).__name__}")
     callbacks = _callbacks.get()
     if callbacks is None or callbacks.has_ended:
         raise ParticipantError(
-            "after_transaction was called outside of a handler's local transaction; allowed: in "
-            "a handler or a completer, except for the handlers of an ExternalFence"
+            "after_transaction was called outside of a handler's local transaction; call it in a "
+            "handler or a completer, but not in a handler of an ExternalFence"
         )
     callbacks.waiting.append(callback)
 
@@ -79,4 +81,4 @@ def _run(callback: Callable[[], object], *, is_async: bool) -> None:
             result = await_only(result)
         require_finished(result, "the callback")
     except Exception:
-        logger.exception("a callback of after_transaction failed; the call keeps its outcome")
+        logger.exception("an after_transaction callback failed; the call's outcome is unchanged")

@@ -37,7 +37,7 @@ logger = logging.getLogger("trypact.database")
 
 _Connection: TypeAlias = "DBAPIConnection | psycopg.Connection[object]"
 _CHECK_INTERVAL_S = 0.5
-_CAUSES = "a connection is silent, a table is locked or a handler is slow"
+_CAUSES = "a connection is unresponsive, a table is locked or a handler is slow"
 _OVERDUE = (
     "a local transaction has passed its deadline of {:g} s, because {}; a larger call_timeout "
     "gives a handler more time"
@@ -265,7 +265,11 @@ def _fingerprint(of: socket.socket) -> object:
 
 @cache
 def _warn_of_hidden_socket(driver: str) -> None:
-    logger.warning("%s hides its socket, so only its own read timeout ends a silent wait", driver)
+    logger.warning(
+        "%s does not expose its socket, so only its own read timeout detects an unresponsive "
+        "server",
+        driver,
+    )
 
 
 def _descriptor_of(driver: object) -> int:

@@ -25,7 +25,9 @@ def dialect_of(connection: "BaseDatabaseWrapper") -> Dialect:
     """Return the SQLAlchemy dialect of a Django connection. Raises ValueError for Oracle."""
     drivers = {"postgresql": "psycopg2", "mysql": "mysqldb", "sqlite": "pysqlite"}
     if connection.vendor not in drivers:
-        raise ValueError(f"{connection.vendor} is not supported; allowed: {', '.join(drivers)}")
+        raise ValueError(
+            f"the database vendor must be one of {', '.join(drivers)}, got {connection.vendor}"
+        )
     is_psycopg = connection.Database.__name__ == "psycopg"
     return dialect_named(connection.vendor, "psycopg" if is_psycopg else drivers[connection.vendor])
 

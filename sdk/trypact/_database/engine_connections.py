@@ -117,7 +117,9 @@ def _monitor(engine: Engine) -> DeadlineMonitor:
         except dialect.loaded_dbapi.Error as error:
             raise InvalidatePoolError(driver_message(error)) from error
         if session.is_obsolete:
-            raise InvalidatePoolError("the connection may be silent, or lead to a former primary")
+            raise InvalidatePoolError(
+                "the connection may be unresponsive, or lead to a former primary"
+            )
         adapt_checkout(dialect, record, session.backend_pid)
 
     def on_checkin(connection: DBAPIConnection, record: ConnectionPoolEntry) -> None:

@@ -7,8 +7,10 @@ from enum import Enum
 
 from trypact.errors import FenceUnavailable
 
-AUTOCOMMIT = "is in autocommit mode, and these rows must share the transaction of your own rows"
-BEGIN_FIRST = f"connection: {AUTOCOMMIT}; begin one first"
+AUTOCOMMIT = (
+    "is in autocommit mode, but these rows must be written in the same transaction as your own rows"
+)
+BEGIN_FIRST = f"the connection {AUTOCOMMIT}; begin a transaction first"
 
 # PostgreSQL: serialization_failure, deadlock_detected.
 # MySQL: deadlock (on Galera also between nodes, detected at COMMIT), and a row that has changed
@@ -228,4 +230,6 @@ def driver_message(error: Exception) -> str:
 
 def not_a_connection(given: object, allowed: str) -> TypeError:
     """Return the error for a handle of the wrong type."""
-    return TypeError(f"a {type(given).__name__} is not an open connection; allowed: {allowed}")
+    return TypeError(
+        f"expected {allowed}, got a {type(given).__name__}, which is not an open connection"
+    )

@@ -52,7 +52,7 @@ def require_cluster_support() -> None:
     if int(redis.__version__.partition(".")[0]) < _CLUSTER_VERSION_MIN:
         raise TypeError(
             f"a RedisCluster of redis-py {redis.__version__} interrupts the commands for all nodes "
-            f"when one fails; allowed: redis-py {_CLUSTER_VERSION_MIN} or newer"
+            f"when one fails; upgrade to redis-py {_CLUSTER_VERSION_MIN} or newer"
         )
 
 
@@ -83,4 +83,4 @@ class Replicas:
             cause = f"{reply} of {self._count} replicas received it within {self._timeout_ms} ms"
         else:
             return ""
-        return f"a failover of Redis may lose the write, because {cause}"
+        return f"a Redis failover may lose the write, because {cause}"

@@ -101,7 +101,7 @@ def running_sessions() -> RunningSessions | None:
 def allow_other_connections() -> Iterator[None]:
     """Let a handler write on connections other than that of its local transaction.
 
-    Such a write stays after a refusal or a crash, and is repeated by each retry.
+    Such a write is not rolled back after a refusal or a crash, and each retry writes it again.
 
     >>> def log_attempt(call, connection):
     ...     with allow_other_connections(), engine.begin() as other:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 ResultT = TypeVar("ResultT")
 
 _IDLE = 0
-_ALLOWED = "a Connection or Session of SQLAlchemy, or a connection of Django or psycopg"
+_ALLOWED = "a SQLAlchemy Connection or Session, or a Django or psycopg connection"
 
 # Returns the queries for the given dialect.
 QueryPlan = Callable[[str], Queries[ResultT]]

@@ -12,22 +12,24 @@ from trypact.errors import TrypactError
 @click.command(context_settings={"auto_envvar_prefix": "TRYPACT_PARTICIPANT"})
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--check", is_flag=True, help="Only check the file and its statements.")
-@click.option("--show-sql", is_flag=True, help="As --check, and print the SQL of each counter.")
-@click.option("--listen", default="127.0.0.1:0", help="HOST:PORT; by default a free local port.")
-@click.option("--advertise", help="HOST:PORT to register, if it differs from that of --listen.")
+@click.option("--show-sql", is_flag=True, help="Like --check, but also print each counter's SQL.")
+@click.option(
+    "--listen", default="127.0.0.1:0", help="HOST:PORT to listen on; by default a free local port."
+)
+@click.option("--advertise", help="HOST:PORT to register, if it differs from --listen.")
 @click.option(
     "--server",
     envvar="TRYPACT_SERVER",
     default="127.0.0.1:7000",
     metavar="HOST:PORT",
-    help="Addresses of the coordinators; `off` for tests. [TRYPACT_SERVER; default 127.0.0.1:7000]",
+    help="Coordinator addresses, or `off` for tests. [TRYPACT_SERVER; default 127.0.0.1:7000]",
 )
 def serve(
     file: Path, check: bool, show_sql: bool, listen: str, advertise: str | None, server: str
 ) -> None:
     """Serve the counters and SQL statements of a TOML file as a participant, until SIGTERM.
 
-    TRYPACT_DATABASE replaces the file's URL. The password is in TRYPACT_DATABASE_PASSWORD, or in
+    TRYPACT_DATABASE overrides the file's URL. Put the password in TRYPACT_DATABASE_PASSWORD, or in
     the file that TRYPACT_DATABASE_PASSWORD_FILE names.
     """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
@@ -44,7 +46,9 @@ def serve(
         else:
             participant.run(listen, coordinator=coordinator, advertise=advertise)
     except ModuleNotFoundError as missing:
-        raise click.ClickException(f"it needs {missing.name}; {install_hint('mysql')}") from None
+        raise click.ClickException(
+            f"this command needs {missing.name}; {install_hint('mysql')}"
+        ) from None
     except (TrypactError, SystemExit) as error:
         raise click.ClickException(str(error)) from None
     except ValueError as error:

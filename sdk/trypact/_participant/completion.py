@@ -62,11 +62,11 @@ class PendingCompleter:
 
     If the operation is not pending, all methods raise one of four errors:
 
-    * CompletionTooEarly: its handler has not committed yet. Repeat the completion later.
-    * AlreadyCompleted: an earlier completion has succeeded. Do not repeat it.
-    * CancelledBeforeCompletion: the decision is Cancel. Do not repeat it. The error's `completed`
+    * CompletionTooEarly: its handler has not committed yet. Retry the completion later.
+    * AlreadyCompleted: an earlier completion has succeeded. Do not retry.
+    * CancelledBeforeCompletion: the decision is Cancel. Do not retry. The error's `completed`
       is True if the effect has been written, so that the Cancel undoes it.
-    * SkippedBeforeCompletion: an operator has skipped the branch. Do not repeat it.
+    * SkippedBeforeCompletion: an operator has skipped the branch. Do not retry.
 
     They raise FenceUnavailable if the database does not respond. An unavailable coordinator is not
     an error; the result's `reported` is then None.
@@ -74,8 +74,8 @@ class PendingCompleter:
     >>> try:
     ...     inventory.completer(sync_client).refuse("order-17", "charge", "try", "CARD_DECLINED")
     ... except errors.CompletionTooEarly:
-    ...     print("503, so that the provider repeats its webhook")
-    503, so that the provider repeats its webhook
+    ...     print("503, so that the provider retries its webhook")
+    503, so that the provider retries its webhook
     """
 
     def __init__(self, fence: Fence, client: "SyncClient") -> None:
@@ -85,7 +85,14 @@ class PendingCompleter:
     def complete(
         self, xid: str, branch_id: str, operation: Operation | str, result: object = None
     ) -> CompletionResult:
-        """Complete an operation with a result, without further writes."""
+        """Complete an operation with a result, without further writes.
+
+        Args:
+            xid: the transaction.
+            branch_id: the branch.
+            operation: the pending operation: "try", "confirm", "cancel" or "deliver".
+            result: the operation's result, which may be Reserved for the Try of a tcc branch.
+        """
         return self.run(xid, branch_id, operation, lambda connection: result)
 
     def refuse(
@@ -98,12 +105,20 @@ class PendingCompleter:
         *,
         undo: Effect | None = None,
     ) -> CompletionResult:
-        """Complete an operation as refused; `reason` and `text` are those of `Refuse`.
+        """Complete an operation as refused.
 
         The Cancel of a refused Try then undoes its writes. Where no Cancel follows, `undo` runs
         instead, with the fence's open connection: for a pivot, a step after it, a step without a
         compensation, and any operation but Try. Such a Try cannot be refused without `undo`, and
         stays pending after the ParticipantError.
+
+        Args:
+            xid: the transaction.
+            branch_id: the branch.
+            operation: the pending operation: "try", "confirm", "cancel" or "deliver".
+            reason: a machine-readable code, as in `Refuse`.
+            text: the explanation, which the initiator may show to its user.
+            undo: a function that undoes the pending operation's writes if no Cancel follows.
         """
         pending = _Pending(xid, branch_id, Operation(operation))
         return self._complete(pending, _refusing(Refuse(reason, text)), undo)
@@ -112,6 +127,8 @@ class PendingCompleter:
         self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
     ) -> CompletionResult:
         """Run an effect, and complete the operation with its result.
+
+        With an async fence, which needs `AsyncPendingCompleter`, the effect is an `async def`.
 
         Args:
             xid: the transaction.
@@ -165,7 +182,14 @@ class AsyncPendingCompleter:
     async def complete(
         self, xid: str, branch_id: str, operation: Operation | str, result: object = None
     ) -> CompletionResult:
-        """Complete an operation with a result, without further writes."""
+        """Complete an operation with a result, without further writes.
+
+        Args:
+            xid: the transaction.
+            branch_id: the branch.
+            operation: the pending operation: "try", "confirm", "cancel" or "deliver".
+            result: the operation's result, which may be Reserved for the Try of a tcc branch.
+        """
         return await self.run(xid, branch_id, operation, lambda connection: result)
 
     async def refuse(
@@ -178,16 +202,43 @@ class AsyncPendingCompleter:
         *,
         undo: Effect | None = None,
     ) -> CompletionResult:
-        """Complete an operation as refused; see `PendingCompleter.refuse`."""
+        """Complete an operation as refused.
+
+        The Cancel of a refused Try then undoes its writes. Where no Cancel follows, `undo` runs
+        instead, with the fence's open connection: for a pivot, a step after it, a step without a
+        compensation, and any operation but Try. Such a Try cannot be refused without `undo`, and
+        stays pending after the ParticipantError.
+
+        Args:
+            xid: the transaction.
+            branch_id: the branch.
+            operation: the pending operation: "try", "confirm", "cancel" or "deliver".
+            reason: a machine-readable code, as in `Refuse`.
+            text: the explanation, which the initiator may show to its user.
+            undo: a function that undoes the pending operation's writes if no Cancel follows.
+        """
         pending = _Pending(xid, branch_id, Operation(operation))
         return await self._complete(pending, _refusing(Refuse(reason, text)), undo)
 
     async def run(
         self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
     ) -> CompletionResult:
-        """Run an effect, and complete the operation with its result; see `PendingCompleter.run`.
+        """Run an effect, and complete the operation with its result.
 
-        With an async fence, the effect is an `async def`.
+        With an async fence, which needs `AsyncPendingCompleter`, the effect is an `async def`.
+
+        Args:
+            xid: the transaction.
+            branch_id: the branch.
+            operation: the pending operation: "try", "confirm", "cancel" or "deliver". A late
+                completion of a Try never completes its Cancel.
+            effect: a function of the fence's open connection. Its writes are committed together
+                with the completion. It returns the result, which may be Reserved for the Try of a
+                tcc branch, or raises Refuse. A refusal rolls these writes back if a Cancel follows,
+                and commits them otherwise: for a pivot, a step without a compensation, and any
+                operation but Try. For such a Try they must undo its writes, so a refusal without
+                any write raises ParticipantError. Any other exception is raised here too, and the
+                operation stays PENDING.
         """
         return await self._complete(_Pending(xid, branch_id, Operation(operation)), effect)
 
@@ -234,7 +285,9 @@ class _Pending(NamedTuple):
     def _blocking(self, fence: Fence[HandleT], effect: Effect) -> Callable[[HandleT], object]:
         """Return a function that runs an effect as a handler runs."""
         if is_async_def(effect) and not fence.is_async:
-            raise TypeError("the effect is async, but its fence is not; allowed: a plain function")
+            raise TypeError(
+                "effect must be a plain function, not async, because its fence is not async"
+            )
         call = blocking_handler("the completer", effect, 0, is_async=fence.is_async)
 
         def run(connection: HandleT) -> object:
@@ -260,7 +313,7 @@ class _Pending(NamedTuple):
 def _encode(result: object, operation: Operation) -> bytes:
     """Encode an effect's result for the fence."""
     if result is PENDING:
-        raise ParticipantError("an effect returned PENDING; allowed: a result, or raising Refuse")
+        raise ParticipantError("an effect must not return PENDING; return a result or raise Refuse")
     return encode_checked(result, f"an effect of {operation}", is_try=operation is Operation.TRY)
 
 

@@ -105,7 +105,7 @@ class _Field(NamedTuple):
             value = tomllib.loads(f"value = {self.default}", parse_float=Decimal)["value"]
             return decode(encode(value), self.annotation)
         except tomllib.TOMLDecodeError:
-            why = "is not TOML; allowed: a value such as 0, 1.50, false or 'standard'"
+            why = "is not valid TOML; use a value such as 0, 1.50, false or 'standard'"
         except PayloadError as error:
             why = error.why.replace("is a string, not", "is not")
         raise ValueError(f"the default {self.default} {why}")
@@ -113,7 +113,7 @@ class _Field(NamedTuple):
 
 def load(path: Path, *, creates_fence: bool) -> Participant[Connection]:
     """Return the participant of a file that its database accepts. Raises ValueError with a key."""
-    with _at("is not TOML in UTF-8"):
+    with _at("the file is not valid TOML in UTF-8"):
         file = tomllib.loads(path.read_text("utf-8-sig"))  # Windows adds a byte order mark
     _check_keys(file, _SCHEMA, "")
     url = os.environ.get("TRYPACT_DATABASE")
@@ -134,7 +134,9 @@ def load(path: Path, *, creates_fence: bool) -> Participant[Connection]:
                 for sql in _FENCE_WRITES:
                     _check_in_database(sql_text(sql), {}, connection)
     if not participant.actions:
-        raise ValueError("has no actions; allowed: [tcc.NAME], [saga.NAME] and [message.NAME]")
+        raise ValueError(
+            "the file has no actions; add a table [tcc.NAME], [saga.NAME] or [message.NAME]"
+        )
     if creates_fence:
         with _at("the table trypact_fence, which `trypact fence sql` prints, cannot be created"):
             fence.create_tables()
@@ -149,13 +151,13 @@ def counter_statements(participant: Participant[Connection]) -> Iterator[str]:
                 yield f"{kind}.{verb}.{operation}: {text}"
 
 
-def _check_keys(value: object, schema: Table, key: str, allowed: str = "") -> None:
+def _check_keys(value: object, schema: Table, key: str, expected: str = "") -> None:
     """Raise ValueError for the innermost invalid key, without its value, which may be a secret.
 
     It reads only the keywords that our schema uses.
     """
     schema = _resolved(schema)
-    allowed = schema.get("description", allowed)
+    expected = schema.get("description", expected)
     options = map(_resolved, schema.get("anyOf", [schema]))
     rule = next(
         (each for each in options if _JSON_TYPES.get(each.get("type", "")) is type(value)), None
@@ -168,19 +170,19 @@ def _check_keys(value: object, schema: Table, key: str, allowed: str = "") -> No
                 path = join_path(key, name)
                 if not inner:
                     names = ", ".join(each for each in known if "not" not in known[each])
-                    raise ValueError(f"{path}: is unknown; allowed: {names}")
+                    raise ValueError(f"{path} is an unknown key; the valid keys are {names}")
                 _check_keys(value.get(name), inner, path)
         case [_, *_] if rule and isinstance(rule["items"], dict):
             for item in value:
-                _check_keys(item, rule["items"], key, allowed)
+                _check_keys(item, rule["items"], key, expected)
         case list() if rule and value and len(value) == len(rule["items"]):
             for item, inner in zip(value, rule["items"], strict=True):
-                _check_keys(item, inner, key, allowed)
+                _check_keys(item, inner, key, expected)
         case str() | int() if rule and re.match(rule.get("pattern", ""), str(value)):
             pass
         case _:
             problem = "missing" if value is None else "invalid"
-            raise ValueError(f"{key}: is {problem}; allowed: {allowed}")
+            raise ValueError(f"{key} is {problem}; expected {expected}")
 
 
 def _required(table: Table, rule: Table, key: str) -> list[str]:
@@ -189,7 +191,9 @@ def _required(table: Table, rule: Table, key: str) -> list[str]:
     used = [form for form in forms if table.keys() & form]
     if len(used) > 1:
         first, second = (next(name for name in form if name in table) for form in used[:2])
-        raise ValueError(f"{key}: has {first} and {second}; allowed: {rule['description']}")
+        raise ValueError(
+            f"{key} must not have both {first} and {second}; expected {rule['description']}"
+        )
     return (used or forms or [rule.get("required", [])])[0]
 
 
@@ -200,20 +204,22 @@ def _resolved(schema: Table) -> Table:
 def _engine(text: str, folder: Path, *, is_in_file: bool) -> Engine:
     """Return the engine for a URL whose paths are relative to a folder."""
     if not text.startswith(tuple(f"{scheme}://" for scheme in (*DRIVERS, "sqlite"))):
-        raise ValueError(f"is {'invalid' if text else 'missing'}; allowed: {_URLS}")
+        raise ValueError(f"the URL is {'invalid' if text else 'missing'}; expected {_URLS}")
     if problem := url_problem(text):
-        raise ValueError(problem)
+        raise ValueError(f"the URL {problem}")
     url = make_url(text)
     if url.drivername == "sqlite":
         if not (file := folder / (url.database or "")).is_file():
-            raise ValueError(f"{file} is not a file; allowed: a database with your tables")
+            raise ValueError(f"{file} is not a file; use an existing database with your tables")
         return sqlite_engine(file)
     if is_in_file and (url.password or "password" in url.query):
-        raise ValueError(f"has a password; allowed: a password in {_VARIABLE} or {_VARIABLE}_FILE")
+        raise ValueError(
+            f"the URL must not contain a password; put it in {_VARIABLE} or {_VARIABLE}_FILE"
+        )
     password = os.environ.get(_VARIABLE) or url.password or ""
     if secret := os.environ.get(f"{_VARIABLE}_FILE"):
         if not (os.path.isfile(secret) and os.access(secret, os.R_OK)):
-            raise ValueError(f"{_VARIABLE}_FILE cannot be read; allowed: a file with the password")
+            raise ValueError(f"{_VARIABLE}_FILE must name a readable file with the password")
         password = Path(secret).read_text("utf-8-sig", "replace").rstrip("\n")
     paths = {key: folder / str(value) for key, value in url.query.items() if key.startswith("ssl")}
     url = url.update_query_dict({key: str(path) for key, path in paths.items() if path.is_file()})
@@ -233,7 +239,7 @@ def _connect(engine: Engine, stack: ExitStack) -> Connection:
         if not isinstance(error.__cause__, TypeError):
             raise
     options = ", ".join(engine.url.query)
-    raise ValueError(f"has an option that the driver does not accept, among these: {options}")
+    raise ValueError(f"the driver does not accept one of the URL's options: {options}")
 
 
 def _add_action(
@@ -321,7 +327,7 @@ def _statement(
     fields = dict(request)
     if (each := table.get("each")) is not None:
         if not isinstance(items := fields.pop(each, None), list):
-            raise ValueError(f"{key}.each: is invalid; allowed: the name of a list in the request")
+            raise ValueError(f"{key}.each must be the name of a list in the request")
         fields |= items[0] if isinstance(items[0], dict) else {each: items[0]}
     tried = {f"try_{name}": type_ for name, type_ in result.items()}
     fields |= {"xid": "string", "branch_id": "string"} | tried
@@ -337,16 +343,17 @@ def _statement(
     with _at(f"{key}.sql"):
         if unknown := [name for name in one.declared.parameters if name not in fields]:
             raise ValueError(
-                f":{unknown[0]} is not declared; allowed: :{', :'.join(fields)}, further fields of "
-                "`request`, and after the Try :try_NAME for a field NAME of `result`"
+                f":{unknown[0]} is not declared; use one of :{', :'.join(fields)}, add the field "
+                "to `request`, or after the Try use :try_NAME for a field NAME of `result`"
             )
         # MySQL would read `@sku` as a variable, which no statement of a file can have set.
         if parsed.variables and backend.has_variables:
-            raise ValueError("has @NAME; allowed: parameters such as :sku")
+            raise ValueError("@NAME is a variable, not a parameter; write parameters as in :sku")
         _check_in_database(one.declared.sql, {n: fields[n] for n in one.declared.parameters}, db)
         for name in sorted(null_operands(parsed, backend.functions_skipping_null)):
             if name in of_result and of_result[name].is_optional:
-                raise ValueError(optional_operand(name))
+                problem = optional_operand(name)
+                raise ValueError(f"the statement {problem.reason}; {problem.remedy_in_file}")
     return one
 
 
@@ -444,7 +451,10 @@ def _at(key: str) -> Iterator[None]:
         why = str(error)
         if problem := problem_of(error):
             key += f".{problem.operation}.sql" if problem.operation else ""
-            why = f"{problem.reason}; allowed: {problem.allowed_in_file or problem.allowed}"
+            why = f"{problem.reason}; {problem.remedy_in_file or problem.remedy}"
+            if problem.operation and isinstance(error, TypeError):
+                # The reasons of `statement_types` have no subject of their own.
+                why = f"the statement {why}"
     else:
         return
     raise ValueError(f"{key}: {why}")

@@ -67,8 +67,8 @@ class LocalCommitAction:
         fence = runner.databases.first
         if not can_commit(fence):
             raise InvalidRequest(
-                f"participant: {runner.actions.participant} has a {type(fence).__name__}; "
-                "allowed: a SqlAlchemyFence, an AsyncSqlAlchemyFence or a DjangoFence"
+                "participant must have a SqlAlchemyFence, an AsyncSqlAlchemyFence or a "
+                f"DjangoFence, but {runner.actions.participant} has a {type(fence).__name__}"
             )
         self._runner = runner
         runner.actions.handlers[LOCAL_COMMIT, Kind.SAGA] = {
@@ -80,12 +80,12 @@ class LocalCommitAction:
         """Check the argument `store`. Raises InvalidRequest."""
         if running_transaction():
             raise InvalidRequest(
-                "store: is given in a handler, whose fence commits its writes; start the "
-                "transaction through the outbox instead"
+                "store cannot be used in a handler, because the fence commits the handler's "
+                "writes; start the transaction through the outbox instead"
             )
         if in_callers_thread and self._runner.is_async:
             raise InvalidRequest(
-                "store: a SyncClient cannot use an async fence; allowed: the async client in an "
+                "a SyncClient cannot run store with an async fence; use the async client in an "
                 "`async def`, or a SqlAlchemyFence"
             )
         checked = _checked_function(function, self._runner.databases.first)
@@ -93,19 +93,19 @@ class LocalCommitAction:
 
 
 def _checked_function(function: object, fence: Fence) -> Callable[..., object]:
-    allowed = "allowed: a function of (tx, session) that writes your rows"
+    rule = "store must be a function that takes (tx, session) and writes your rows"
     if not callable(function):
-        raise InvalidRequest(f"store: is a {type(function).__name__}; {allowed}")
+        raise InvalidRequest(f"{rule}, got a {type(function).__name__}")
     try:
         # A decorator may add arguments, so only the outermost signature counts.
         inspect.signature(function, follow_wrapped=False).bind(None, None)
     except (TypeError, ValueError):
         name = handler_name(function)
-        raise InvalidRequest(f"store: {name} takes other arguments; {allowed}") from None
+        raise InvalidRequest(f"{rule}, but {name} takes different arguments") from None
     if is_async_def(function) and not fence.is_async:
         raise InvalidRequest(
-            f"store: {handler_name(function)} is async, but its {type(fence).__name__} is not; "
-            "allowed: a plain function, or an AsyncSqlAlchemyFence"
+            f"the store function {handler_name(function)} is async, but its {type(fence).__name__} "
+            "is not; use a plain function, or an AsyncSqlAlchemyFence"
         )
     return function
 
@@ -117,8 +117,8 @@ def _value_type(function: Callable[..., object]) -> object:
         require_decodable(value_type)
     except (NameError, TypeError) as error:
         raise InvalidRequest(
-            f"store: the result of {handler_name(function)} is stored as JSON, and cannot be read "
-            f"with its return annotation: {error}"
+            f"the result of the store function {handler_name(function)} is stored as JSON, and "
+            f"cannot be decoded to its return annotation: {error}"
         ) from None
     return value_type
 
@@ -166,8 +166,9 @@ class StoreFunction:
             return databases.choose(BoundHandler(None, None).argument(call)).name
         except (Refuse, TypeError, AttributeError) as error:
             raise InvalidRequest(
-                "store: the participant's function `database` has chosen no database for "
-                f"{call.action}, whose call has the xid and the metadata, but no request: {error}"
+                "store has no database, because the participant's `database` function chose none "
+                f"for {call.action}, whose call has the xid and the metadata but no request: "
+                f"{error}"
             ) from error
 
     def _require_writable(self) -> None:
@@ -279,7 +280,9 @@ class StoreFunction:
             # Only an exception rolls back the function's writes.
             raise result
         if isinstance(result, PendingType):
-            raise ParticipantError(f"{_SUBJECT} returned PENDING; allowed: a result, or Refuse")
+            raise ParticipantError(
+                f"{_SUBJECT} must not return PENDING; return a result or raise Refuse"
+            )
         try:
             encoded = encode_checked(result, _SUBJECT, is_try=True, is_saga=True, needs_json=True)
             # Before the commit, because the caller of a paid order must not get this error.
@@ -287,20 +290,26 @@ class StoreFunction:
         except PayloadError as error:
             part = f"the field {error.field} of the result" if error.field else "the result"
             raise ParticipantError(
-                f"{part} of {_SUBJECT} {error.why}; allowed: a value such as the order's id or a "
-                "dataclass, which fits the function's return annotation"
+                f"{part} of {_SUBJECT} {error.why}; return a value that matches the function's "
+                "return annotation, such as the order's id or a dataclass"
             ) from error
         return encoded or b"null"
 
 
 def _check_branch(branch: Branch) -> None:
-    subject = f"store: the branch {branch.id!r}"
+    subject = f"the branch {branch.id!r}"
     if branch.pivot:
-        raise InvalidRequest(f"{subject} is a pivot, but the local commit is the only pivot")
+        raise InvalidRequest(
+            f"{subject} cannot be a pivot, because with store the local commit is the only pivot"
+        )
     if branch.id == LOCAL_COMMIT:
-        raise InvalidRequest(f"{subject} has the id of the local commit; give it another id")
+        raise InvalidRequest(
+            f"{subject} has the id that store uses for the local commit; give it another id"
+        )
     if LOCAL_COMMIT in branch.after and not branch.is_delivery:
-        raise InvalidRequest(f"{subject} follows the local commit; allowed: a message or a notice")
+        raise InvalidRequest(
+            f"{subject} must be a message or a notice, because it follows the local commit of store"
+        )
 
 
 def _require_no_atomic(fence: Fence) -> None:
@@ -308,9 +317,10 @@ def _require_no_atomic(fence: Fence) -> None:
     is_in_atomic_block = getattr(database, "is_in_atomic_block", None)
     if is_in_atomic_block and is_in_atomic_block():
         raise InvalidRequest(
-            "store: an open atomic() would delay the commit; leave it first, exempt the view "
-            "from ATOMIC_REQUESTS with @transaction.non_atomic_requests, and test it with "
-            "TransactionTestCase or transactional_db"
+            "store cannot run inside an open atomic() block, which would delay the commit; leave "
+            "the block first, exempt the view from ATOMIC_REQUESTS with "
+            "@transaction.non_atomic_requests, and test it with TransactionTestCase or "
+            "transactional_db"
         )
 
 

@@ -85,7 +85,9 @@ if TYPE_CHECKING:
 TargetT = TypeVar("TargetT")
 
 _NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
-_WORD = "a lower-case word of a to z, 0 to 9 and _, at most 64 characters, a letter first"
+_WORD = (
+    "a lower-case word of at most 64 characters (a to z, 0 to 9 and _) that starts with a letter"
+)
 _TOPIC = re.compile(r"[a-z][a-z0-9_]*(\.[a-z][a-z0-9_]*)*")
 
 # Default size of a batch. Larger ones are hardly faster, and a failure repeats more calls.
@@ -102,35 +104,39 @@ class ActionOptions(TypedDict, total=False):
 
 
 class Participant(Generic[HandleT]):
-    """A participant and its actions.
+    """A service that takes part in transactions, with its actions and their handlers.
 
     Args:
         name: the first part of its action names, for example "inventory".
         fence: makes its calls idempotent, in the service's own database. With an async fence,
-            handlers are `async def`. For a database for each tenant or shard: a mapping from their
-            names to fences of one class, to which entries can be added at any time.
-        database: with such a mapping, returns the name for the first call of a branch. If it
-            returns an unknown name or None, or raises KeyError or Refuse, the call is refused.
+            handlers are `async def`. For one database per tenant or shard, pass a mapping from
+            database names to fences of the same class; you can add entries at any time.
+        database: with such a mapping, a function that returns the database name for the first call
+            of a branch. If it returns an unknown name or None, or raises KeyError or Refuse, the
+            call is refused.
         workers: maximum number of concurrent local transactions, each on its own thread or task.
             While a slow handler occupies them, other handlers get up to half as many spare workers.
         batch_size: maximum number of calls that share a local transaction, for counters,
             statements and batch handlers; 1 gives each call its own commit.
         batch_delay: under load, the next batch collects calls for as long as the previous batch
             took, but for at most this many seconds (0 to 1). That saves CPU time and adds latency.
-        observer: surrounds handlers, for example `trypact.contrib.otel.HandlerSpans()`. If it
+        observer: wraps each handler call, for example `trypact.contrib.otel.HandlerSpans()`. If it
             is also an `OverdueObserver` or a `LockWaitObserver`, it is notified of handlers that do
             not return, or do not get a lock.
 
-    Raises TypeError for an invalid fence, and ValueError for a name that is not a lower-case word
-    and for numbers out of range.
+    Raises:
+        TypeError: `fence` is neither a fence nor a valid mapping of fences, or `database` does not
+            match it.
+        ValueError: `name` is not a lower-case word, `fence` is an empty mapping, or a number is out
+            of range.
 
-        >>> from trypact.fence import SqlAlchemyFence, sqlite_engine
-        >>> gate = Participant("gate", fence=SqlAlchemyFence(sqlite_engine("gate.db")))
-        >>> @gate.message("open")
-        ... def open_gate(call, connection):
-        ...     print("opened for", call.request["name"])
-        >>> gate.actions["open"] == (Kind.MESSAGE,)
-        True
+    >>> from trypact.fence import SqlAlchemyFence, sqlite_engine
+    >>> gate = Participant("gate", fence=SqlAlchemyFence(sqlite_engine("gate.db")))
+    >>> @gate.message("open")
+    ... def open_gate(call, connection):
+    ...     print("opened for", call.request["name"])
+    >>> gate.actions["open"] == (Kind.MESSAGE,)
+    True
     """
 
     def __init__(
@@ -145,13 +151,13 @@ class Participant(Generic[HandleT]):
         observer: HandlerObserver | None = None,
     ) -> None:
         if not isinstance(name, str) or not _NAME.fullmatch(name):
-            raise ValueError(f"{name!r} is not a participant's name; allowed: {_WORD}")
+            raise ValueError(f"a participant's name must be {_WORD}, got {name!r}")
         databases = Databases(fence, database)
         for argument, number in {"workers": workers, "batch_size": batch_size}.items():
             if type(number) is not int or number < 1:
-                raise ValueError(f"{argument}: {number!r}; allowed: a whole number, at least 1")
+                raise ValueError(f"{argument} must be an integer of at least 1, got {number!r}")
         if not isinstance(batch_delay, int | float) or not 0 <= batch_delay <= BATCH_DELAY_MAX_S:
-            raise ValueError(f"batch_delay: {batch_delay!r}; allowed: 0 to 1 second")
+            raise ValueError(f"batch_delay must be between 0 and 1 second, got {batch_delay!r}")
         self.name = name
         # With a database for each tenant, this is the first of their fences.
         self.fence = databases.first
@@ -173,25 +179,30 @@ class Participant(Generic[HandleT]):
     ) -> TccDecorator[HandleT]:
         """Register a class with `try_`, `confirm` and `cancel` for the tcc branches of an action.
 
+        The class is instantiated once, without arguments. An instance works too:
+        `p.tcc("reserve", handler=instance)`. A `statement` can take the place of any method.
+
         Args:
             action: an Action, or the second part of its name, for example "reserve".
-            handler: registers this class at once, instead of a decorated class.
+            handler: a class, an instance or a counter to register now, instead of decorating.
             request: the type to which payloads are decoded: a dataclass, `dict`, `bytes`. By
                 default, the type comes from the Action or from the handlers' annotations: `Reserve`
                 for `call: Call[Reserve]`. Without a type, the request is the decoded JSON value, or
                 None for an empty payload.
             strict: whether a payload with unknown fields fails the transaction. By default they are
                 ignored, so that initiators can add fields first.
-            call_timeout: seconds until the coordinator repeats a call, from 0.1 to 3600. Default:
+            call_timeout: seconds until the coordinator retries a call, from 0.1 to 3600. Default:
                 the coordinator's `--call-timeout`. It must be the same for all kinds of an action.
 
-        The class is instantiated once, without arguments. An instance works too:
-        `p.tcc("reserve", handler=instance)`. A `statement` can take the place of any method.
+        Returns:
+            A decorator that registers a class and returns it unchanged.
 
-        Raises TypeError for a missing handler, for handlers with a wrong signature or annotation,
-        for async handlers with a sync fence and vice versa, and for different request types.
-        Raises ValueError for an invalid name or `call_timeout`, and for an action that already has
-        a handler for this kind.
+        Raises:
+            TypeError: a handler is missing or has a wrong signature or annotation, a handler is
+                async and the fence is not (or vice versa), the request types differ, or a counter
+                or statement does not match the request type, the kind or the fence.
+            ValueError: the name or `call_timeout` is invalid, or the action already has a handler
+                for this kind.
         """
         return self._decorator(
             Kind.TCC,
@@ -230,9 +241,22 @@ class Participant(Generic[HandleT]):
     ) -> Callable[[Any], Any]:
         """Register a class with `try_` and `cancel` for the saga steps of an action.
 
-        With `compensation=False` the action has only a Try, whose effect stays if the transaction
-        is cancelled; a check or a log entry is such a step. It can then be a function or a
-        `statement` instead of a class. For the other arguments, see `tcc`.
+        Args:
+            action: an Action, or the second part of its name, for example "charge".
+            compensation: with False, the action has only a Try, whose effect stays if the
+                transaction is cancelled, as for a check or a log entry. The handler can then be a
+                function or a `statement` instead of a class.
+            handler: a handler or a counter to register now, instead of decorating.
+            **options: `request`, `strict` and `call_timeout`, as for `tcc`.
+
+        Returns:
+            A decorator that registers a handler and returns it unchanged.
+
+        Raises:
+            TypeError: a handler is missing or invalid, as for `tcc`, or the class has a `cancel`
+                although `compensation` is False.
+            ValueError: the name or `call_timeout` is invalid, or the action already has a handler
+                for this kind.
         """
         return self._decorator(Kind.SAGA, action, compensation, handler=handler, **options)
 
@@ -243,7 +267,24 @@ class Participant(Generic[HandleT]):
         handler: FunctionTarget[HandleT] | FunctionTarget[SessionT] | None = None,
         **options: Unpack[ActionOptions],
     ) -> FunctionDecorator[HandleT]:
-        """Register a function of (call, connection) for the messages of an action; see `tcc`."""
+        """Register a function of (call, connection) for the messages of an action.
+
+        A message is delivered after the transaction's decision to confirm, and is retried until the
+        handler succeeds. If the handler refuses it, the branch is stuck.
+
+        Args:
+            action: an Action, or the second part of its name, for example "credit".
+            handler: a function, a statement or a counter to register now, instead of decorating.
+            **options: `request`, `strict` and `call_timeout`, as for `tcc`.
+
+        Returns:
+            A decorator that registers a function and returns it unchanged.
+
+        Raises:
+            TypeError: the handler is invalid, as for `tcc`.
+            ValueError: the name or `call_timeout` is invalid, or the action already has a handler
+                for this kind.
+        """
         return self._decorator(Kind.MESSAGE, action, handler=handler, **options)
 
     def notice(
@@ -253,7 +294,23 @@ class Participant(Generic[HandleT]):
         handler: FunctionTarget[HandleT] | FunctionTarget[SessionT] | None = None,
         **options: Unpack[ActionOptions],
     ) -> FunctionDecorator[HandleT]:
-        """Register a function of (call, connection) for the notices of an action; see `tcc`."""
+        """Register a function of (call, connection) for the notices of an action.
+
+        A notice is a best-effort message: the coordinator gives up when its retry budget is spent.
+
+        Args:
+            action: an Action, or the second part of its name, for example "send_mail".
+            handler: a function or a statement to register now, instead of decorating.
+            **options: `request`, `strict` and `call_timeout`, as for `tcc`.
+
+        Returns:
+            A decorator that registers a function and returns it unchanged.
+
+        Raises:
+            TypeError: the handler is invalid, as for `tcc`.
+            ValueError: the name or `call_timeout` is invalid, or the action already has a handler
+                for this kind.
+        """
         return self._decorator(Kind.NOTICE, action, handler=handler, **options)
 
     def subscribe(
@@ -274,20 +331,27 @@ class Participant(Generic[HandleT]):
         Args:
             topics: lower-case words separated by dots, at most 128 characters.
             verb: the second part of the action's name. Default: the function's name.
+            handler: a function to register now, instead of decorating.
+            **options: `request`, `strict` and `call_timeout`, as for `tcc`.
 
-        For the other arguments and their errors, see `tcc`. Raises ValueError for an invalid topic,
-        and for a topic to which another action of this participant subscribes.
+        Returns:
+            A decorator that registers a function and returns it unchanged.
+
+        Raises:
+            TypeError: the handler is invalid, as for `tcc`.
+            ValueError: there is no topic, a topic is invalid, this participant already subscribes
+                to it, or the action is invalid as for `message`.
         """
         for topic in topics:
             if not _TOPIC.fullmatch(topic) or len(topic) > TOPIC_BYTES_MAX:
                 raise ValueError(
-                    f"{topic!r} is not a topic; allowed: lower-case words separated by dots, at "
-                    f"most {TOPIC_BYTES_MAX} characters"
+                    "a topic must be lower-case words separated by dots, with at most "
+                    f"{TOPIC_BYTES_MAX} characters, got {topic!r}"
                 )
             if topic in self._declared.topics or topics.count(topic) > 1:
                 raise ValueError(f"{self.name} already subscribes to {topic}")
         if not topics:
-            raise ValueError("subscribe: no topics; allowed: at least one")
+            raise ValueError("subscribe needs at least one topic")
 
         def decorate(target: TargetT) -> TargetT:
             name = verb or handler_name(target).rpartition(".")[2]
@@ -316,7 +380,7 @@ class Participant(Generic[HandleT]):
             if action.participant != self.name or request is not None:
                 raise ValueError(
                     f"{action.name} is an Action of {action.participant} with its own request "
-                    f"type; allowed: an Action of {self.name}, without the argument `request`"
+                    f"type; pass an Action of {self.name}, and omit the argument `request`"
                 )
             verb = action.verb
             request = action.request
@@ -324,12 +388,12 @@ class Participant(Generic[HandleT]):
             verb = action
         if not isinstance(verb, str):
             raise TypeError(
-                f"action: is {verb!r}; allowed: a name, as in @{self.name}.{kind}('reserve')"
+                f"action must be a name, as in @{self.name}.{kind}('reserve'), got {verb!r}"
             )
         if not _NAME.fullmatch(verb):
-            raise ValueError(f"{verb!r} is not an action's verb; allowed: {_WORD}")
+            raise ValueError(f"an action's verb must be {_WORD}, got {verb!r}")
         if verb == LOCAL_COMMIT:
-            raise ValueError(f"{verb!r} is reserved for execute(store=...); allowed: another verb")
+            raise ValueError(f"{verb!r} is reserved for execute(store=...); choose another verb")
         name = f"{self.name}.{verb}"
         if call_timeout is not None:
             self._set_call_timeout(verb, call_timeout)
@@ -361,8 +425,10 @@ class Participant(Generic[HandleT]):
         """Add the action `local_commit`, which `execute(store=...)` needs.
 
         `Client(participant=...)` calls it. Call it yourself only in a process that serves the
-        participant without creating such a client. Raises InvalidRequest unless the fence is one of
-        SQLAlchemy or Django.
+        participant without creating such a client.
+
+        Raises:
+            InvalidRequest: the fence is not a SQLAlchemy or Django fence.
         """
         from trypact._participant.local_commit import LocalCommitAction
 
@@ -372,14 +438,16 @@ class Participant(Generic[HandleT]):
         least = CALL_TIMEOUT_MS_MIN / 1000
         most = CALL_TIMEOUT_MS_MAX / 1000
         if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-            raise TypeError(f"call_timeout: {seconds!r}; allowed: a number of seconds")
+            raise TypeError(f"call_timeout must be a number of seconds, got {seconds!r}")
         if not least <= seconds <= most:
-            raise ValueError(f"call_timeout: {seconds}; allowed: {least} to {most:g} seconds")
+            raise ValueError(
+                f"call_timeout must be between {least} and {most:g} seconds, got {seconds}"
+            )
         declared = self._declared.call_timeouts.setdefault(verb, seconds)
         if declared != seconds:
             raise ValueError(
-                f"call_timeout: {seconds}, and {self.name}.{verb} already has "
-                f"{declared}; allowed: the same for all kinds of an action"
+                f"call_timeout must be the same for all kinds of an action, got {seconds}, but "
+                f"{self.name}.{verb} already has {declared}"
             )
 
     def _bind(
@@ -452,8 +520,14 @@ class Participant(Generic[HandleT]):
                 not verify a certificate that the server creates, so the coordinators then call a
                 second port: the next free port of a range in `listen`, or else any free port.
 
-        Raises ValueError for a participant without actions, InvalidRequest for an invalid address,
-        and, inside `async with`, EndpointTaken if the address cannot be listened on.
+        Returns:
+            The server, which starts when you enter its `async with` block.
+
+        Raises:
+            ValueError: the participant has no actions.
+            InvalidRequest: an address is invalid.
+            EndpointTaken: on entering the block, the server cannot listen on the address.
+            ParticipantError: on entering the block, a counter or statement does not fit its table.
         """
         # Imported here to keep `import trypact` fast.
         from trypact._participant.grpc.server import ParticipantServer
@@ -483,8 +557,20 @@ class Participant(Generic[HandleT]):
     ) -> None:
         """Serve until SIGTERM or SIGINT, then stop gracefully; the entry point of a process.
 
-        Takes the same arguments as `serve`. `loop_factory` creates the event loop, for example
-        `uvloop.new_event_loop`. Exits with an error message if the server cannot start.
+        Args:
+            listen: the address to listen on, or a port range such as HOST:7100-7115.
+            coordinator: the coordinator's address, or several addresses as for `Client`. By
+                default, the participant does not register.
+            instance: the unique name of this instance. Default: the advertised endpoint.
+            advertise: HOST:PORT at which the coordinator reaches the participant, as for `serve`.
+            grace: seconds to wait for running calls at shutdown.
+            services: adds the service's own gRPC services to the same server, as for `serve`.
+            loop_factory: creates the event loop, for example `uvloop.new_event_loop`.
+
+        Raises:
+            ValueError: the participant has no actions.
+            InvalidRequest: an address is invalid.
+            SystemExit: the server cannot start, for example because its port is in use.
         """
         from trypact._participant.grpc.server import run
 
@@ -504,7 +590,7 @@ class Participant(Generic[HandleT]):
 
             app.add_route("/trypact", fees.asgi())
 
-        It answers on any path, and needs no lifespan events. Async handlers run on the server's
+        It serves any path, and needs no lifespan events. Async handlers run on the server's
         event loop, and others on the participant's threads. They do not see the context variables
         of the request, and continue if the request is cancelled. Results must be JSON. Register the
         route's fixed URL with the command that `add_command` returns.
@@ -512,10 +598,14 @@ class Participant(Generic[HandleT]):
         Args:
             secret: the signing secret that `trypact participant add` has printed, or several during
                 a rotation. Default: those in TRYPACT_SIGNING_SECRET, separated by spaces. Without
-                a secret, the route rejects all calls and logs the remedy.
+                a secret, the route rejects all calls and logs how to set one.
 
-        Raises ValueError for a participant without actions, and InvalidRequest for a malformed
-        secret.
+        Returns:
+            The ASGI application.
+
+        Raises:
+            ValueError: the participant has no actions.
+            InvalidRequest: a secret is malformed.
         """
         from trypact._participant.http.mounted import AsgiApplication, MountedParticipant
 
@@ -532,7 +622,15 @@ class Participant(Generic[HandleT]):
         of its own, so the view responds after their commit. Under WSGI, your views should not wait
         for a tcc or saga branch of this participant, because they could occupy all web workers.
 
-        For the arguments and errors, see `asgi`. Also raises InvalidRequest under gevent.
+        Args:
+            secret: the signing secret, or several during a rotation, as for `asgi`.
+
+        Returns:
+            The view function.
+
+        Raises:
+            ValueError: the participant has no actions.
+            InvalidRequest: a secret is malformed, or gevent has patched the process.
         """
         from trypact._participant.http.mounted import MountedParticipant, django_view
 
@@ -551,12 +649,20 @@ class Participant(Generic[HandleT]):
             app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/trypact": route})
 
         Handlers run on the participant's threads, which each worker process starts at its first
-        call. The errors and the rule for views are those of `django_view`.
+        call. Your views should not wait for a tcc or saga branch of this participant, because they
+        could occupy all web workers.
 
         Args:
-            secret: as for `asgi`.
-            context: returns a context manager that surrounds a call and its local transaction.
+            secret: the signing secret, or several during a rotation, as for `asgi`.
+            context: returns a context manager that wraps a call and its local transaction.
                 With Flask's `app.app_context`, handlers can use `current_app` and extensions.
+
+        Returns:
+            The WSGI application.
+
+        Raises:
+            ValueError: the participant has no actions.
+            InvalidRequest: a secret is malformed, or gevent has patched the process.
         """
         from trypact._participant.http.mounted import MountedParticipant, wsgi_application
 
@@ -577,7 +683,7 @@ class Participant(Generic[HandleT]):
 
     def _check_actions(self) -> None:
         if not self.actions:
-            raise ValueError(f"{self.name} has no actions; allowed: at least one")
+            raise ValueError(f"{self.name} has no actions; register at least one")
         # `batch_handler` may have followed the registration, which checks this too.
         for (verb, _), handlers in self._declared.handlers.items():
             if any(handler.takes_batches for handler in handlers.values()):
@@ -592,21 +698,27 @@ class Participant(Generic[HandleT]):
     ) -> AsyncPendingCompleter | PendingCompleter:
         """Return an object that completes operations whose handlers have returned PENDING.
 
-        Any process with access to the fence's database can use it. With a `Client` its methods are
-        async, with a `SyncClient` they block. If the participant has several databases, pass the
-        `call.database` of the pending operation.
+        Any process with access to the fence's database can use it.
 
-        Raises TypeError for an async fence with a `SyncClient`, and ValueError for an unknown
-        database.
+        Args:
+            client: reports each completion to the coordinator.
+            database: the pending operation's `call.database`, if the participant has several.
+
+        Returns:
+            A completer with async methods for a `Client`, or blocking methods for a `SyncClient`.
+
+        Raises:
+            TypeError: the fence is async, but `client` is a `SyncClient`.
+            ValueError: `database` is unknown.
         """
         from trypact._client.sync_client import SyncClient
 
         if database not in self.runner.databases.fences:
-            raise ValueError(f"database: {database!r}; allowed: the handler's `call.database`")
+            raise ValueError(f"database must be the handler's `call.database`, got {database!r}")
         fence = self.runner.databases.fence(database)
         if not isinstance(client, SyncClient):
             return AsyncPendingCompleter(fence, client)
         if fence.is_async:
             name = type(fence).__name__
-            raise TypeError(f"{name} is async, but the SyncClient is not; allowed: a Client")
+            raise TypeError(f"{name} is async, but the SyncClient is not; pass a Client")
         return PendingCompleter(fence, client)

@@ -243,7 +243,7 @@ class Registration:
         self.registered.set()
         if reply.warning:
             logger.warning(
-                "warning of the coordinator at %s: %s", self._route.address, reply.warning
+                "warning from the coordinator at %s: %s", self._route.address, reply.warning
             )
             self._explain_loopback()
         return max(float(reply.heartbeat_interval_ms) / 1000, 0.05)

@@ -1,7 +1,7 @@
-"""Fences make a participant's calls idempotent, in any order of arrival.
+"""Fences make a participant's calls idempotent, even if they arrive out of order.
 
 A fence keeps one row for each branch in the participant's own database. It writes the row in the
-same local transaction as the handler's rows. A duplicate call returns the first answer, a Cancel
+same local transaction as the handler's rows. A duplicate call returns the first result, a Cancel
 without a Try succeeds, and a Try after its Cancel is refused.
 
 Fences that need an extra are imported at first use:

@@ -8,7 +8,7 @@ from trypact.fence import _routines as routines
 
 @click.group(cls=CommandGroup)
 def fence() -> None:
-    """Print the SQL of a fence."""
+    """Print the fence's SQL."""
 
 
 @fence.command()
@@ -24,6 +24,6 @@ def fence() -> None:
 def sql(dialect: str, script_format: str) -> None:
     """Print the script that creates the fence's table and routines.
 
-    The script for mysql is also for MariaDB. It can be run again, and keeps the rows.
+    The mysql script also works on MariaDB. The script is idempotent, and keeps existing rows.
     """
     click.echo(routines.script(dialect, script_format), nl=False)

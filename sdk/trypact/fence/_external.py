@@ -59,7 +59,7 @@ class Effect(NamedTuple):
 
 
 class ExternalFence(Fence[Effect]):
-    """A fence for effects outside of a database, with its rows in the database of another fence.
+    """A fence for side effects outside of a database, such as an API call or an email.
 
     Handlers receive an `Effect`. An exception leaves the outcome unknown, except for Refuse, which
     states that this attempt had no effect. After PENDING, the handler runs again at each call until
@@ -70,28 +70,29 @@ class ExternalFence(Fence[Effect]):
     Cancel, and an effect after that Cancel is never undone.
 
     Args:
-        fence: keeps the rows, and serves no other handlers. With an AsyncSqlAlchemyFence, handlers
+        fence: stores the rows, and serves no other handlers. With an AsyncSqlAlchemyFence, handlers
             are `async def`.
 
-    Raises TypeError for another object.
+    Raises:
+        TypeError: `fence` is not a fence, or is itself an ExternalFence.
 
-        >>> rows = SqlAlchemyFence(engine)
-        >>> rows.create_tables()
-        >>> post = Participant("post", fence=ExternalFence(rows))
-        >>> @post.message("send")
-        ... def send(call, effect):
-        ...     print("a mail to", call.request["to"], "with the key", effect.key)
-        >>> async with trypact.testing.Environment([post]) as env:
-        ...     _ = await env.execute("mail", [message("post.send", {"to": "Ada"})], xid="m-1")
-        ...     _ = await env.run_until_idle()
-        a mail to Ada with the key m-1/send/deliver
+    >>> rows = SqlAlchemyFence(engine)
+    >>> rows.create_tables()
+    >>> post = Participant("post", fence=ExternalFence(rows))
+    >>> @post.message("send")
+    ... def send(call, effect):
+    ...     print("a mail to", call.request["to"], "with the key", effect.key)
+    >>> async with trypact.testing.Environment([post]) as env:
+    ...     _ = await env.execute("mail", [message("post.send", {"to": "Ada"})], xid="m-1")
+    ...     _ = await env.run_until_idle()
+    a mail to Ada with the key m-1/send/deliver
     """
 
     def __init__(self, fence: Fence) -> None:
         if not isinstance(fence, Fence) or isinstance(fence, ExternalFence):
             raise TypeError(
-                f"fence: is a {type(fence).__name__}; allowed: a fence that keeps the rows, such "
-                "as a SqlAlchemyFence"
+                "fence must be the fence that stores the rows, such as a SqlAlchemyFence, got a "
+                f"{type(fence).__name__}"
             )
         super().__init__(fence.store, now=fence.now)
         self.is_async = fence.is_async

@@ -306,8 +306,9 @@ class Fence(Generic[HandleT]):
     ) -> bool:
         """Complete a PENDING operation in the caller's local transaction.
 
-        Write the effect in the same transaction and commit it. Then report the result to the
-        coordinator with `client.report(xid, branch_id, operation, ...)`.
+        If it returns True, write the effect in the same transaction, or undo the writes of a
+        refused operation. If it returns False, write nothing. Commit, and then report the result to
+        the coordinator with `client.report(xid, branch_id, operation, ...)`.
 
         Args:
             handle: the same type of object as handlers receive, inside the caller's transaction.
@@ -319,13 +320,15 @@ class Fence(Generic[HandleT]):
                 branch.
             refused: the reason of a refusal.
 
-        Returns False if a Cancel will undo the refused Try, so that the caller must write nothing.
-        After True, write the effect, or undo the writes of a refused operation.
+        Returns:
+            False if a Cancel will undo the refused Try, and otherwise True.
 
-        Raises CompletionTooEarly or a subclass of NotPending if the operation is not pending; then
-        roll back the local transaction. Raises ResultTooLarge, InvalidRequest for both `ok` and
-        `refused` and for a connection without a transaction, and TypeError for another type of
-        handle.
+        Raises:
+            CompletionTooEarly: the operation is not pending yet. Roll back, and retry later.
+            NotPending: the operation is no longer pending. Roll back the local transaction.
+            ResultTooLarge: `ok` exceeds the size limit.
+            InvalidRequest: both `ok` and `refused` are given, or `handle` has no open transaction.
+            TypeError: `handle` has the wrong type.
         """
         operation = Operation(operation)
         if refused is None:
@@ -335,7 +338,7 @@ class Fence(Generic[HandleT]):
         elif ok is None:
             answer = Refused(shorten(refused))
         else:
-            raise InvalidRequest("ok, refused: both are given; allowed: one of them")
+            raise InvalidRequest("pass either ok or refused, not both")
         transaction = self.store.join(handle)
         key = (xid, branch_id)
         pending = self._claim_pending(transaction, key, operation)
@@ -411,8 +414,9 @@ class Fence(Generic[HandleT]):
         """Lock and return a row. Raises the errors of `rules.require_pending`."""
         if not is_valid_key(key):
             raise InvalidRequest(
-                f"xid, branch_id: {key!r:.250}; allowed: those of the pending call, which have at "
-                f"most {XID_BYTES_MAX} and {BRANCH_ID_BYTES_MAX} visible ASCII characters"
+                "xid and branch_id must be those of the pending call, which have at most "
+                f"{XID_BYTES_MAX} and {BRANCH_ID_BYTES_MAX} visible ASCII characters, got "
+                f"{key!r:.250}"
             )
         # Without an action the claim ends no Try, and `store` removes a row that it has inserted.
         ((_, row),) = transaction.claim([IncomingCall(*key, "", Kind.TCC, operation)], self.now())
@@ -480,8 +484,8 @@ def _not_undone(key: Key) -> ParticipantError:
     return ParticipantError(
         f"the Try of branch {branch_id!r} of transaction {xid} stays pending, because its refusal "
         "would keep its writes: no Cancel follows a pivot, a step after it, or a step without a "
-        "compensation; allowed: `completer.refuse(..., undo=function)`, with a function that "
-        "undoes these writes, or that does nothing if there are none"
+        "compensation; call `completer.refuse(..., undo=function)` with a function that undoes "
+        "these writes, or that does nothing if there are none"
     )
 
 

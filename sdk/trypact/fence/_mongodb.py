@@ -68,7 +68,7 @@ from trypact.fence._rules import CallResult, Claim, Key, Row, RowColumns, SkipRe
 from trypact.fence._store import UnsupportedDatabase, Work, subject_of
 
 if pymongo.version_tuple[:2] < (4, 17):
-    raise ImportError("the fence on MongoDB needs `ClientSession.bind` of pymongo 4.17 or newer")
+    raise ImportError("the MongoDB fence needs `ClientSession.bind` from pymongo 4.17 or newer")
 
 logger = logging.getLogger("trypact.fence")
 
@@ -112,8 +112,8 @@ class _Fence(Fence[SessionT]):
         allowed = AsyncDatabase if self.is_async else Database
         if not isinstance(database, allowed):
             raise TypeError(
-                f"database: is a {type(database).__name__}; allowed: pymongo's {allowed.__name__}, "
-                "as in client['shop']; MongoFence is sync, and AsyncMongoFence async"
+                f"database must be pymongo's {allowed.__name__}, as in client['shop'], got a "
+                f"{type(database).__name__}; MongoFence is sync, and AsyncMongoFence is async"
             )
         concern = database.client.write_concern.document | database.write_concern.document
         _require_durable("database", concern)
@@ -192,11 +192,11 @@ class _Fence(Fence[SessionT]):
 
 
 class MongoFence(_Fence[ClientSession]):
-    """A fence in a database of a MongoDB replica set or sharded cluster.
+    """A fence for a MongoDB replica set or sharded cluster.
 
     Handlers receive the `ClientSession` of the fence's transaction. It is bound to the handler, so
     operations of the same client are in this transaction even without `session=`, except on other
-    threads. After a write conflict the handler runs again, even if it has caught the error, so
+    threads. After a write conflict the handler runs again, even if it caught the error, so
     one call often runs it several times.
 
     Args:
@@ -204,8 +204,9 @@ class MongoFence(_Fence[ClientSession]):
         collection: the name of the fence's collection.
         now: returns microseconds since 1970-01-01T00:00Z.
 
-    Raises TypeError for another type of database, and ValueError for a write concern that a
-    failover can lose.
+    Raises:
+        TypeError: `database` is not a sync pymongo `Database`.
+        ValueError: its write concern lets a failover lose acknowledged writes.
 
     >>> import pymongo
     >>> shop = pymongo.MongoClient("mongodb://127.0.0.1:27017/shop").get_default_database()
@@ -221,7 +222,7 @@ class MongoFence(_Fence[ClientSession]):
 
 
 class AsyncMongoFence(_Fence[AsyncClientSession]):
-    """The form of `MongoFence` for `async def` handlers, which receive an `AsyncClientSession`.
+    """The version of `MongoFence` for `async def` handlers, which receive an `AsyncClientSession`.
 
     >>> import pymongo
     >>> shop = pymongo.AsyncMongoClient("mongodb://127.0.0.1:27017/shop").get_default_database()
@@ -331,8 +332,8 @@ class _Rows(Generic[SessionT]):
             server = _wait(self._rows.database.command("hello"))
             if "setName" not in server and server.get("msg") != "isdbgrid":
                 raise UnsupportedDatabase(
-                    "database: is on a standalone MongoDB, which has no transactions; allowed: a "
-                    "replica set or a sharded cluster; one `mongod --replSet NAME` is enough"
+                    "database is on a standalone MongoDB, which has no transactions; use a replica "
+                    "set or a sharded cluster (one `mongod --replSet NAME` is enough)"
                 )
             self._has_transactions = True
             self._warn_of_long_lifetime()
@@ -538,8 +539,8 @@ class _SessionErrors:
 def _require_durable(argument: str, concern: _Document) -> None:
     if concern.get("w", "majority") != "majority" or concern.get("j") is False:
         raise ValueError(
-            f"{argument}: has the write concern {concern}, so a failover can lose acknowledged "
-            "writes; allowed: w=majority, or no write concern"
+            f"{argument} has the write concern {concern}, so a failover can lose acknowledged "
+            "writes; use w=majority, or no write concern"
         )
 
 

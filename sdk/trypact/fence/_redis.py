@@ -92,7 +92,7 @@ class RedisFence(Fence[Pipeline]):
             redis.multi()
             redis.decrby(key, call.request.count)
 
-    The handler runs again if another client has changed a watched key. A writing command before
+    The handler runs again if another client has changed a watched key. A write command before
     `multi` raises ParticipantError, since it could not be rolled back.
 
     Args:
@@ -102,11 +102,12 @@ class RedisFence(Fence[Pipeline]):
             xid and a branch id. All keys of a handler must have the hash tag of its row, or else
             the call raises ParticipantError and writes nothing. Keep it the same while rows exist.
         replicas: the number of replicas that must have received a row before its call is answered,
-            at most 100. With fewer after 2 s, the call raises FenceUnavailable and is repeated.
+            at most 100. With fewer after 2 s, the call raises FenceUnavailable and is retried.
             With 0, a failover can lose a Try that has succeeded.
         now: returns microseconds since 1970-01-01T00:00Z.
 
-    Raises TypeError for another client, and for a cluster with redis-py before version 8.
+    Raises:
+        TypeError: `client` is not a sync Redis client, or is a cluster with redis-py older than 8.
 
     >>> import redis
     >>> fence = RedisFence(redis.Redis.from_url("redis://127.0.0.1:6379"))
@@ -126,8 +127,7 @@ class RedisFence(Fence[Pipeline]):
         if not isinstance(client, Redis | RedisCluster) or isinstance(client, _PIPELINES):
             given = f"{type(client).__module__}.{type(client).__name__}"
             raise TypeError(
-                f"client: is a {given}; allowed: a redis.Redis or redis.RedisCluster, which are "
-                "not async"
+                f"client must be a sync redis.Redis or redis.RedisCluster, got a {given}"
             )
         self._database = _Database(
             _Cluster(client, prefix, hash_tag)
@@ -244,7 +244,7 @@ class _Cluster:
             nodes: Any = primary.execute_command("CLUSTER", "NODES")  # type: ignore[no-untyped-call]
             own = next(line for line in _text(nodes).splitlines() if "myself" in line).split()
             if "master" not in own[2] or any(slots.startswith("[") for slots in own[8:]):
-                raise exceptions.TryAgainError("slots of the cluster are moving to another node")
+                raise exceptions.TryAgainError("cluster slots are moving to another node")
             server = primary.info("server")
             facts.append((server["run_id"], own[6], own[8:]))
         return f"{zlib.crc32(repr(facts).encode()):x}"
@@ -343,8 +343,8 @@ class _Pipeline(Pipeline):
                 self.connection_pool = self._primary.connection_pool
             elif self.place.slot(key) != self.place.slot(self._first_key):
                 self._reject(
-                    f"{args[0]}: the key {key!r} is in another slot of the cluster than "
-                    f"{self._first_key!r}; allowed: keys that contain the fence's {{hash_tag}}"
+                    f"{args[0]}: the key {key!r} is in a different cluster slot than "
+                    f"{self._first_key!r}; use keys that contain the fence's {{hash_tag}}"
                 )
         return super().execute_command(*args, **options)  # type: ignore[no-untyped-call]
 
@@ -355,8 +355,8 @@ class _Pipeline(Pipeline):
             self._read_commands.update(_read_commands(self._primary))
         if name not in self._read_commands:
             self._reject(
-                f"{name} before multi() could not be rolled back; allowed: read first, then call "
-                "multi(), then write"
+                f"{name} before multi() could not be rolled back; read first, then call multi(), "
+                "then write"
             )
         try:
             reply = super().immediate_execute_command(*args, **options)  # type: ignore[no-untyped-call]
@@ -455,7 +455,7 @@ class _Database:
 
     def join(self, handle: Pipeline) -> "_Transaction":
         if not isinstance(handle, _Pipeline):
-            raise TypeError("handle: allowed: the pipeline of `fence.transaction()`")
+            raise TypeError("handle must be the pipeline from `fence.transaction()`")
         return _Transaction(handle, self._replicas)
 
     def classify_error(self, error: Exception) -> ErrorClass:
@@ -530,7 +530,7 @@ class _Database:
             if not after or len(stored) < _PAGE_ROWS or len(found) >= _LISTED_ROWS:
                 break
         if self._place.layout() != layout:
-            raise exceptions.TryAgainError("the nodes of the cluster have changed")
+            raise exceptions.TryAgainError("the cluster's nodes have changed")
         return found, f"{layout}/{after}" if after else ""
 
     def _by_slot(self, rows: Sequence[Key]) -> dict[int, list[str]]:
@@ -622,7 +622,9 @@ class _Transaction:
         for reply in pipeline.execute_replicated(self._replicas):
             if isinstance(reply, Exception):
                 # Redis has applied the other commands, including the fence row.
-                raise ParticipantError(f"a command of {subject} failed, and only that one: {reply}")
+                raise ParticipantError(
+                    f"a command of {subject} failed, but the other commands were applied: {reply}"
+                )
 
     def _claim(self, call: IncomingCall, now_us: int) -> Row | None:
         """Watch and read a row, so that EXEC fails if another transaction has written it."""

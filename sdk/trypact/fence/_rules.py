@@ -424,8 +424,8 @@ def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
     subject = f"the {operation} of branch {branch_id!r} of transaction {xid}"
     if row is None:
         raise CompletionTooEarly(
-            f"{subject} is unknown to this fence; repeat the completion later, or check its xid "
-            "and its branch id"
+            f"{subject} is unknown to this fence; retry the completion later, or check its xid and "
+            "its branch id"
         )
     if row.skipped_from:
         raise SkippedBeforeCompletion(
@@ -442,7 +442,7 @@ def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
         case Resolution.DONE | Resolution.ALREADY_CONFIRMED:
             raise AlreadyCompleted(f"{subject} is already complete; the branch is {row.status}")
     raise CompletionTooEarly(
-        f"{subject} is not pending yet; the branch is {row.status}; repeat the completion later"
+        f"{subject} is not pending yet; the branch is {row.status}; retry the completion later"
     )
 
 

@@ -286,5 +286,7 @@ def test_psycopg_fence_rejects_async_connections() -> None:
     pool: Any = psycopg_pool.AsyncConnectionPool(open=False)
     connect: Any = psycopg.AsyncConnection.connect
     for awaited in (pool.connection, connect):
-        with pytest.raises(TypeError, match=r"async connections; allowed: .* Async"):
+        with pytest.raises(
+            TypeError, match=r"must return a sync .*; use Async.* for async connections"
+        ):
             PsycopgFence(awaited)

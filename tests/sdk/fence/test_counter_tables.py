@@ -179,7 +179,9 @@ def test_where_fails_the_start_when_it_does_not_fit_its_column(inventory: Invent
     unfit: list[tuple[str, Any]] = [("gone", None), ("site", "7x"), ("state", 0), ("state", True)]
 
     for column, value in unfit:
-        with pytest.raises(ParticipantError, match=f"purse.{column}.*allowed: "):
+        with pytest.raises(
+            ParticipantError, match=f"purse.{column}.*; (use|the table's columns are) "
+        ):
             start(instance(inventory, counter.take("purse", **NAMES, where={column: value})))
 
 
@@ -274,7 +276,7 @@ REJECTED = {
         Shape("n INT, owner INT", "4, 1", 'key.owner = "id", column = "n"'),
         "is not unique",
     ),
-    "woocommerce": (Shape("n TEXT", "'4'"), "no exact number"),
+    "woocommerce": (Shape("n TEXT", "'4'"), "not an exact num"),
 }
 # The application reads a copy of the amount, of which the catalog shows nothing.
 WITH_COPY = {

@@ -330,10 +330,15 @@ KEY = "id INT PRIMARY KEY"
 AMOUNT = "free INT NOT NULL"
 # The databases, a table, the request, and a part of the error.
 UNFIT = [
-    (DATABASES, "", Move, "the table {} does not exist; allowed:"),
-    (DATABASES, f"({KEY}, cents INT)", Move, "{}.free does not exist; allowed: id, cents"),
+    (DATABASES, "", Move, "the table {} does not exist; name a table"),
+    (
+        DATABASES,
+        f"({KEY}, cents INT)",
+        Move,
+        "{}.free does not exist; the table's columns are id, cents",
+    ),
     (DATABASES, f"(id INT, {AMOUNT})", Move, "{} (id) is not unique"),
-    (DATABASES, f"(id INT, k INT, {AMOUNT}, UNIQUE (id, k))", Move, "allowed: the key (id, k), or"),
+    (DATABASES, f"(id INT, k INT, {AMOUNT}, UNIQUE (id, k))", Move, "use the key (id, k), or"),
     (DATABASES, f"(id VARCHAR(8) PRIMARY KEY, {AMOUNT})", Move, "but the field id is an integer"),
     (
         DATABASES,
@@ -341,9 +346,9 @@ UNFIT = [
         make_dataclass("R", [("id", str), ("n", int)]),
         "is a string",
     ),
-    (DATABASES, "VIEW", Move, "allowed: a table (not a view)"),
-    (SERVERS, f"({KEY}, free REAL NOT NULL)", Move, "which is no exact number"),
-    (SERVERS, f"({KEY}, free TEXT NOT NULL)", Move, "which is no exact number"),
+    (DATABASES, "VIEW", Move, "use a table (not a view)"),
+    (SERVERS, f"({KEY}, free REAL NOT NULL)", Move, "which is not an exact numeric type"),
+    (SERVERS, f"({KEY}, free TEXT NOT NULL)", Move, "which is not an exact numeric type"),
     (SERVERS, f"({KEY}, free NUMERIC(9, 1) NOT NULL)", Payment, "would round n, which declares 2"),
     (["sqlite"], f"({KEY}, free NUMERIC(9, 2) NOT NULL)", Move, "computes fractions with floats"),
     (["sqlite"], f"({KEY}, {AMOUNT})", Payment, "computes fractions with floats"),

@@ -237,9 +237,9 @@ def test_psycopg_fence_rejects_completion_in_autocommit_mode(
     fence.create_tables()
     run_call(fence, IncomingCall("x", "b", "bank.pay", Kind.TCC, Operation.TRY), lambda *_: PENDING)
     with psycopg.connect(postgres_address, autocommit=True) as connection:
-        with pytest.raises(InvalidRequest, match="begin one first"):
+        with pytest.raises(InvalidRequest, match="begin a transaction first"):
             fence.complete(connection, "x", "b", "try")
-        with pytest.raises(TypeError, match="a str is not an open connection"):
+        with pytest.raises(TypeError, match="a str, which is not an open connection"):
             fence.complete(postgres_address, "x", "b", "try")
         with connection.transaction():
             fence.complete(connection, "x", "b", "try")
@@ -498,7 +498,7 @@ def test_sqlite_engine_rejects_database_in_memory(database: str) -> None:
 
 
 def test_sqlite_engine_rejects_other_databases() -> None:
-    with pytest.raises(ValueError, match="allowed: a SQLite database"):
+    with pytest.raises(ValueError, match="must be a SQLite database"):
         sqlite_engine("postgresql://127.0.0.1/shop")
 
 
@@ -524,14 +524,16 @@ def test_fence_rejects_unsupported_database() -> None:
     engine = create_engine("sqlite://")
     engine.dialect.name = "oracle"
 
-    with pytest.raises(ValueError, match="oracle: unsupported database"):
+    with pytest.raises(
+        ValueError, match="must be SQLite, PostgreSQL, MySQL or MariaDB, got oracle"
+    ):
         SqlAlchemyFence(engine)
 
 
 def test_fence_rejects_async_engine(tmp_path: Path) -> None:
     engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'shop.db'}")
 
-    with pytest.raises(ValueError, match="allowed: a sync Engine"):
+    with pytest.raises(ValueError, match="must be a sync Engine"):
         SqlAlchemyFence(engine.sync_engine)
 
 

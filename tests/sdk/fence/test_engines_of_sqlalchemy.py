@@ -60,12 +60,12 @@ def test_fence_rejects_autocommit_engine_and_connection(shop: Shop, where: str) 
     level: Any = "AUTOCOMMIT"
     options = {where: level if where == "isolation_level" else {"isolation_level": level}}
     autocommit = create_engine(shop.engine.url, **options)
-    with pytest.raises(ValueError, match="engine: is in autocommit mode"):
+    with pytest.raises(ValueError, match="engine is in autocommit mode"):
         SqlAlchemyFence(autocommit)
     shop.run("try", lambda connection: PENDING)
     with (
         autocommit.connect() as connection,
-        pytest.raises(InvalidRequest, match="begin one first"),
+        pytest.raises(InvalidRequest, match="begin a transaction first"),
     ):
         shop.fence.complete(connection, "x", "b", "try")
     autocommit.dispose()
@@ -75,7 +75,7 @@ def test_fence_rejects_autocommit_engine_and_connection(shop: Shop, where: str) 
 @every_engine
 def test_fence_complete_rejects_engine_and_session(shop: Shop) -> None:
     with pytest.raises(
-        TypeError, match="a Engine is not an open connection; allowed: a Connection"
+        TypeError, match=r"expected a Connection.*, got a Engine, which is not an open connection"
     ):
         shop.fence.complete(shop.engine, "x", "b", "try")
     with (

@@ -23,7 +23,7 @@ from tests.support.databases import StockStore
 
 FALSE = (False, {"ok": False, "why": "no"}, BoolValue(), trypact.Reserved(False, expires_in=60))
 REMEDY = r"to refuse, raise trypact\.Refuse"
-RETRY = r"to be called again, raise trypact\.RetryLater"
+RETRY = r"to be retried, raise trypact\.RetryLater"
 AFTER_THE_DECISION = (
     (Kind.TCC, Operation.CONFIRM),
     (Kind.TCC, Operation.CANCEL),

@@ -425,7 +425,7 @@ def test_guard_names_remedy_when_another_connection_needs_lock_of_sqlite(runner:
         with another_connection(handle) as other:
             execute(other, update(frozen=1))
 
-    with pytest.raises(ParticipantError, match="allowed: the connection or session"):
+    with pytest.raises(ParticipantError, match="use the connection or session"):
         runner.run(write)
     runner.assert_recovers()
 

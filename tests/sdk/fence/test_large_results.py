@@ -42,7 +42,7 @@ async def test_try_is_rolled_back_and_fails_with_the_size(
 
     shop = shop_with(store.fence, try_=trypact.batch_handler(try_) if is_batch else try_)
     async with Environment([shop]) as env:
-        with pytest.raises(trypact.TransactionFailed, match="65538 bytes; allowed: at most 65536"):
+        with pytest.raises(trypact.TransactionFailed, match="at most 65536 bytes, got 65538"):
             await env.execute("order", RESERVE, xid="x")
     assert (store.stock(), store.status()) == ((10, 0, 0), "REFUSED")
 
@@ -61,7 +61,7 @@ async def test_cancel_undoes_an_external_effect(store: StockStore) -> None:
         cancel=lambda call, effect: cancelled.append(call.xid),
     )
     async with Environment([shop]) as env:
-        with pytest.raises(trypact.TransactionFailed, match="65538 bytes"):
+        with pytest.raises(trypact.TransactionFailed, match="at most 65536 bytes, got 65538"):
             await env.execute("order", RESERVE, xid="x")
         await env.run_until_idle()
     assert cancelled == ["x"]

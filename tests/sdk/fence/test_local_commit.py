@@ -869,11 +869,11 @@ async def test_unusable_argument_is_rejected_before_any_request(orders: Orders) 
         return Order()
 
     mistakes: dict[str, dict[str, Any]] = {
-        "is a Session": {"store": Session()},
-        "is a NoneType": {"store": None},
-        "takes other arguments": {"store": lambda: None},
+        "must be a function .*, got a Session": {"store": Session()},
+        "must be a function .*, got a NoneType": {"store": None},
+        "takes different arguments": {"store": lambda: None},
         "is async": {"store": is_async},
-        "allowed: Session": {"store": takes_async_session},
+        "must take Session": {"store": takes_async_session},
         "return annotation": {"store": returns_entity},
         "only pivot": {"branches": [trypact.saga("bank.pay", pivot=True)]},
         "another id": {"branches": [trypact.saga("bank.pay", id="local_commit")]},

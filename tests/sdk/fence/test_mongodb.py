@@ -198,9 +198,12 @@ def test_fence_commits_nothing_when_a_write_is_not_awaited(shop: Shop) -> None:
 @on("mongodb")
 def test_completion_needs_an_open_transaction(shop: Shop) -> None:
     client = database_of(shop).client
-    with pytest.raises(TypeError, match="allowed: pymongo's ClientSession"):
+    with pytest.raises(TypeError, match="expected pymongo's ClientSession"):
         shop.fence.complete(client, "x", "b", "try")
-    with client.start_session() as session, pytest.raises(InvalidRequest, match="begin one first"):
+    with (
+        client.start_session() as session,
+        pytest.raises(InvalidRequest, match="begin a transaction first"),
+    ):
         shop.fence.complete(session, "x", "b", "try")
 
 
@@ -211,7 +214,7 @@ def test_completion_rejects_a_write_concern_that_a_failover_can_lose(
 ) -> None:
     with database_of(shop).client.start_session() as session:
         session.start_transaction(write_concern=concern)
-        with pytest.raises(ValueError, match=r"session: has the write concern .* w=majority"):
+        with pytest.raises(ValueError, match=r"session has the write concern .* w=majority"):
             shop.fence.complete(session, "x", "b", "try")
 
 
@@ -478,13 +481,13 @@ async def test_standalone_server_is_rejected_at_the_start() -> None:
 @pytest.mark.parametrize("option", ["w=0", "w=1", "w=2", "w=majority&journal=false"])
 def test_write_concern_that_a_failover_can_lose_is_rejected(option: str) -> None:
     for fence, client in ((MongoFence, MongoClient), (AsyncMongoFence, AsyncMongoClient)):
-        with pytest.raises(ValueError, match=r"a failover can lose .*allowed: w=majority"):
+        with pytest.raises(ValueError, match=r"a failover can lose .*use w=majority"):
             fence(client(f"mongodb://127.0.0.1/?{option}", connect=False).shop)
 
 
 def test_fence_rejects_a_client_and_a_database_of_the_other_form() -> None:
     client: Any = MongoClient(connect=False)
-    with pytest.raises(TypeError, match="is a MongoClient; allowed: pymongo's Database"):
+    with pytest.raises(TypeError, match=r"must be pymongo's Database, .* got a MongoClient"):
         MongoFence(client)
-    with pytest.raises(TypeError, match="is a Database; allowed: pymongo's AsyncDatabase"):
+    with pytest.raises(TypeError, match=r"must be pymongo's AsyncDatabase, .* got a Database"):
         AsyncMongoFence(client.shop)

@@ -222,7 +222,7 @@ def test_participant_rejects_session_of_wrong_mode(tmp_path: Path) -> None:
 
     def plain(call: Call[int], session: AsyncSession) -> None: ...
 
-    with pytest.raises(TypeError, match="takes a AsyncSession; allowed: Session"):
+    with pytest.raises(TypeError, match="must take Session instead of AsyncSession"):
         hall.message("plain")(plain)
 
 

@@ -163,12 +163,14 @@ def test_completion_rejects_invalid_answers(shop: Shop) -> None:
     shop.run("try", pending)
 
     with pytest.raises(
-        ResultTooLarge, match=r"try of branch 'b' has 65537 bytes; .* at most 65536"
+        ResultTooLarge, match=r"try of branch 'b' must be at most 65536 bytes, got 65537"
     ):
         shop.store.complete(lambda handle: None, "try", ok=b"x" * 65_537)
-    with pytest.raises(InvalidRequest, match="ok, refused: both"):
+    with pytest.raises(InvalidRequest, match="either ok or refused, not both"):
         shop.store.complete(lambda handle: None, "try", ok=1, refused="no")
-    with pytest.raises(ValueError, match="operation: 'tried'; allowed: try, confirm, cancel"):
+    with pytest.raises(
+        ValueError, match=r"operation must be one of try, confirm, cancel.*, got 'tried'"
+    ):
         shop.store.complete(lambda handle: None, "tried", ok=1)
     assert shop.status == "TRY_PENDING"
 

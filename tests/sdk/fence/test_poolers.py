@@ -195,6 +195,6 @@ def test_psycopg_fence_rejects_connections_that_return_bytes(postgres_url: str) 
     name = postgres_url.rpartition("/")[2]
     with psycopg.connect(postgres_url, autocommit=True) as connection:
         connection.execute(f"ALTER DATABASE {name} SET client_encoding = 'SQL_ASCII'".encode())
-    with pytest.raises(ParticipantError, match=r"client_encoding is SQL_ASCII.*allowed: UTF8"):
+    with pytest.raises(ParticipantError, match=r"client_encoding is SQL_ASCII.*use UTF8"):
         PsycopgFence(lambda: psycopg.connect(postgres_url)).create_tables()
     PsycopgFence(lambda: psycopg.connect(postgres_url, client_encoding="UTF8")).create_tables()

@@ -75,5 +75,5 @@ def test_postgresql_engine_accepts_another_pool(postgres_url: str) -> None:
 
 @pytest.mark.parametrize("url", ["mysql+pymysql://shop@db/stock", "postgresql+asyncpg://db/stock"])
 def test_postgresql_engine_rejects_url_without_synchronous_postgresql(url: str) -> None:
-    with pytest.raises(ValueError, match="allowed: postgresql:// with a synchronous driver"):
+    with pytest.raises(ValueError, match="must be a postgresql:// URL with a sync driver"):
         postgresql_engine(url)

@@ -195,7 +195,9 @@ def test_redis_fence_raises_when_a_command_fails_at_exec(shop: Shop) -> None:
         pipeline.incr(REDIS_STOCK)
         return b""
 
-    with pytest.raises(ParticipantError, match=r"failed, and only that one: .*WRONGTYPE"):
+    with pytest.raises(
+        ParticipantError, match=r"failed, but the other commands were applied: .*WRONGTYPE"
+    ):
         shop.run("try", wrong)
     assert (shop.status, shop.stock) == ("TRIED", (10, 0, 1))
 
@@ -325,6 +327,7 @@ def test_redis_fence_inspects_no_replica(redis_sentinel: RedisSentinel) -> None:
 
 def test_redis_fence_rejects_async_client() -> None:
     with pytest.raises(
-        TypeError, match=r"client: is a redis\.asyncio\.client\.Redis; allowed: a redis.Redis"
+        TypeError,
+        match=r"client must be a sync redis.Redis .*, got a redis\.asyncio\.client\.Redis",
     ):
         RedisFence(redis.asyncio.Redis())  # type: ignore[arg-type]

@@ -378,7 +378,9 @@ def test_redis_cluster_fence_rejects_key_in_another_slot(
             pipeline.incr(other)
 
     assert cluster.owner("{f}") is cluster.owner(FIRST)
-    with pytest.raises(ParticipantError, match=r"the key '\{.\}' is in another slot.*hash_tag"):
+    with pytest.raises(
+        ParticipantError, match=r"the key '\{.\}' is in a different cluster slot.*hash_tag"
+    ):
         call(RedisFence(cluster.shared_client, hash_tag=by_branch), "try", "x", handler)
     assert list(cluster.shared_client.scan_iter()) == []
 

@@ -319,7 +319,7 @@ async def test_ping_fails_while_all_workers_wait_for_silent_connections(
             await until(lambda: bank.runner.is_blocked(""))
             # It would get a new connection, which works.
             assert await ping() != "SERVING"
-            assert "all 2 workers still run calls whose timeouts have passed" in caplog.text
+            assert "all 2 workers are still running calls that have timed out" in caplog.text
         finally:
             both_workers.abort()
             database.close_connections()

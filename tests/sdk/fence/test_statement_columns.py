@@ -158,7 +158,7 @@ def test_action_runs_as_soon_as_its_column_has_the_declared_places(inventory: In
 
     reason = (
         f"inventory.{verb} try: the column account.free is numeric(12,2), and would round :rate, "
-        "which declares 4 decimal places; allowed: 2 places, or a column with 4"
+        "which declares 4 decimal places; declare 2 places, or use a column with 4"
     )
     is_postgresql = inventory.fence.dialect == "postgresql"
     assert (
@@ -287,7 +287,7 @@ def test_try_with_a_capital_in_its_id_fails_until_the_column_compares_exactly(
     assert [sql for sql, reason in zip(BY_ID, reasons, strict=True) if not reason] == []
     assert [sql for sql in BY_ID if reason_of_try(inventory, sql, xid="order")] == []
     assert [sql for sql in NOT_BY_ID if reason_of_try(inventory, sql)] == []
-    for alter in {reason.partition(", after ")[2] for reason in reasons}:
+    for alter in {reason.partition(" case-sensitive with ")[2] for reason in reasons}:
         inventory.sql(alter)
     assert [sql for sql in BY_ID if reason_of_try(inventory, sql)] == []
 

@@ -71,7 +71,7 @@ def test_group_stays_together_despite_refusals_and_bad_payloads(inventory: Inven
     results = inventory.together(*calls)
 
     others = dict.fromkeys(refused, NO_STOCK) | dict.fromkeys((0, 20, 40, 33), RUN_INDIVIDUALLY)
-    others[7] = Refused("invalid payload: n: is missing", failed=True)
+    others[7] = Refused("invalid payload: n is missing", failed=True)
     assert results == [others.get(n, Ok()) for n in range(60)]
     assert [inventory.individually(calls[n]) for n in (1, 10)] == [Ok(), NO_STOCK]
     assert inventory.individually(calls[0]).reason.startswith("out_of_stock: violates")

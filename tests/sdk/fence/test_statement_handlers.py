@@ -141,7 +141,7 @@ def test_statement_failure_affects_only_its_call(
     assert first == last == Ok()
     assert [record for record in caplog.records if record.name == "psycopg"] == []
     assert constraint == Refused("out_of_stock: violates a constraint")
-    assert incomplete == Refused("invalid payload: n: is missing", failed=True)
+    assert incomplete == Refused("invalid payload: n is missing", failed=True)
     assert isinstance(late, TryTooLate)
     assert inventory.store.stock() == (6, 4, 0)
 
@@ -234,7 +234,7 @@ def test_participant_rejects_variable_with_the_name_of_a_field_on_mysql(
     sell = inventory.participant.message("sell", request=request)
 
     for name in ("sku", "xid", "try_price"):
-        with pytest.raises(TypeError, match=f"has @{name}, .* allowed: :{name}"):
+        with pytest.raises(TypeError, match=f"has @{name}, .* write :{name}"):
             sell(statement(f"UPDATE stock SET sku = @{name}"))
     sell(statement("UPDATE stock SET sold = @user + @`sku` + @@sku WHERE sku IN (:sku, 'a@sku')"))
 

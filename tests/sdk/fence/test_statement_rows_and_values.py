@@ -109,7 +109,7 @@ def test_order_changes_nothing_when_a_line_is_refused(inventory: Inventory) -> N
         "no: lines[3] (sku=tea)": order(TEA, TEA, TEA, TEA),
         "invalid payload: lines is empty": order(),
         "invalid payload: lines[1].n": order(CUP, ("tea", 0.4, "1")),
-        "invalid payload: lines[1].price: would be rounded": order(CUP, ("tea", 1, "1.005")),
+        "invalid payload: lines[1].price would be rounded": order(CUP, ("tea", 1, "1.005")),
     }
 
     for number, (reason, payload) in enumerate(refused.items()):
@@ -183,7 +183,7 @@ def test_statement_is_refused_when_it_changes_two_rows(inventory: Inventory) -> 
     for operation, verb in verbs.items():
         refused, other = inventory.answers(call(operation, verb, verb=verb), call("try", operation))
         assert (refused.failed, other) == (True, Ok())
-        assert "changed 2 rows; allowed: 1" in refused.reason
+        assert "changed 2 rows; expected at most 1" in refused.reason
     assert inventory.store.stock() == (2, 8, 0)
 
 
@@ -339,7 +339,7 @@ def test_try_fails_when_its_cancel_would_round(inventory: Inventory) -> None:
 
     for number, (request, try_, cancel) in enumerate(declared):
         pay = declare(inventory, f"pay{number}", request, try_, cancel=cancel)
-        assert "allowed: 2 decimal places" in pay("try", f"x{number}", {"price": "1.005"}).reason
+        assert "use at most 2 decimal places" in pay("try", f"x{number}", {"price": "1.005"}).reason
         assert isinstance(pay("try", f"y{number}", {"price": "1.010"}), Ok)
         assert pay("cancel", f"y{number}", {"price": "1.010"}) == Ok()
     assert numbers(inventory, "SELECT * FROM account") == decimals("13.03")
@@ -368,7 +368,7 @@ def test_sqlite_takes_amounts_only_as_integers_of_64_bits(inventory: Inventory) 
     assert (
         "exactly" in declare(inventory, "sell", Pieces, sell)("try", "x", Pieces("a", 2**63)).reason
     )
-    with pytest.raises(TypeError, match="SQLite computes with floats; allowed: an integer"):
+    with pytest.raises(TypeError, match="SQLite computes with floats; use an integer"):
         declare(inventory, "add", Money, statement("UPDATE stock SET sold = :price"))
 
 
@@ -429,7 +429,7 @@ def test_mysql_refuses_an_offset_but_finishes_accepted_branches(inventory: Inven
     book = declare(upgraded, "book", request, cancel=statement("DELETE FROM slot WHERE at = :at"))
     upgraded.participant.message("log", request=request)(statement("INSERT INTO slot VALUES (:at)"))
 
-    assert "allowed: a time without an offset" in book("try", "y", local).reason
+    assert "use a time without an offset" in book("try", "y", local).reason
     assert book("cancel", "x", local) == Ok()
     assert upgraded.answers(call("deliver", "z", {"at": "2030-01-31T12:00:00"}, "log")) == [Ok()]
     assert numbers(inventory, "SELECT hour(at) FROM slot ORDER BY at") == [9, 12]

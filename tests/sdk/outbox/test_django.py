@@ -53,5 +53,5 @@ def test_outbox_message_is_part_of_djangos_transaction(alias: str) -> None:
 def test_outbox_rejects_a_django_connection_without_a_transaction(alias: str) -> None:
     outbox = Outbox()
     outbox.create_tables(connections[alias])
-    with pytest.raises(InvalidRequest, match="begin one first"):
+    with pytest.raises(InvalidRequest, match="begin a transaction first"):
         outbox.add(connections[alias], Message("order.paid", {}))

@@ -116,7 +116,7 @@ def test_outbox_rejects_an_autocommit_engine(shop: OutboxDatabase, where: str) -
     by_itself = create_engine(shop.engine.url, **options)
     with (
         by_itself.connect() as connection,
-        pytest.raises(trypact.errors.InvalidRequest, match="begin one first"),
+        pytest.raises(trypact.errors.InvalidRequest, match="begin a transaction first"),
     ):
         shop.outbox.add(connection, Message("order.paid"))
     with by_itself.connect() as connection:
@@ -504,8 +504,11 @@ async def test_outbox_accepts_a_message_at_every_size_limit(shop: OutboxDatabase
         ({"topic": "t", "id": "m1 "}, "id: is 'm1 '; allowed: no spaces at its ends"),
         ({"topic": "t", "tag": 1}, "tag: is a int; allowed: a string"),
         ({"topic": "t", "id": "a\0b"}, "id: is 'a\\\\x00b'; allowed: printable characters only"),
-        ({"topic": "t", "payload": b"x" * 262_145}, "payload of t: is 262145 bytes long"),
-        ({"topic": "t", "payload": {"a": object()}}, "payload.a: is of type object"),
+        (
+            {"topic": "t", "payload": b"x" * 262_145},
+            "payload of t must be at most 262144 bytes, got 262145",
+        ),
+        ({"topic": "t", "payload": {"a": object()}}, "payload.a is of type object"),
     ],
 )
 def test_message_rejects_invalid_fields(fields: dict[str, Any], complaint: str) -> None:
@@ -516,9 +519,9 @@ def test_message_rejects_invalid_fields(fields: dict[str, Any], complaint: str) 
 @pytest.mark.parametrize(
     ("config", "complaint"),
     [
-        ({"poll_interval": 0}, "poll_interval: is 0; allowed: 0.001 to 86400"),
-        ({"batch_size": 1001}, "batch_size: is 1001; allowed: 1 to 1000"),
-        ({"retention": -1}, "retention: is -1"),
+        ({"poll_interval": 0}, "poll_interval must be between 0.001 and 86400 seconds, got 0"),
+        ({"batch_size": 1001}, "batch_size must be between 1 and 1000, got 1001"),
+        ({"retention": -1}, "retention must be between 0 and .*, got -1"),
     ],
 )
 def test_relay_config_rejects_values_out_of_bounds(config: dict[str, Any], complaint: str) -> None:
@@ -557,7 +560,7 @@ def test_outbox_rejects_a_psycopg_connection_in_autocommit(postgres_url: str) ->
     outbox = Outbox()
     _create(outbox, postgres_url)
     with psycopg.connect(postgres_url, autocommit=True) as connection:
-        with pytest.raises(trypact.errors.InvalidRequest, match="begin one first"):
+        with pytest.raises(trypact.errors.InvalidRequest, match="begin a transaction first"):
             outbox.add(connection, Message("order.paid"))
         with connection.transaction():
             outbox.add(connection, Message("order.paid"))

@@ -71,9 +71,11 @@ def incoming(
 def test_action_with_several_operations_must_be_a_class(
     shop: trypact.Participant, handler: Any
 ) -> None:
-    with pytest.raises(TypeError, match=r"shop\.reserve: .* a class with try_, confirm, cancel$"):
+    with pytest.raises(
+        TypeError, match=r"shop\.reserve has a single .* a class with try_, confirm, cancel$"
+    ):
         shop.tcc("reserve")(handler)
-    with pytest.raises(TypeError, match="a class with try_, cancel, or compensation=False"):
+    with pytest.raises(TypeError, match="a class with try_, cancel, or pass compensation=False"):
         shop.saga("reserve")(handler)
 
     assert shop.saga("reserve", compensation=False)(handler) is handler
@@ -81,7 +83,7 @@ def test_action_with_several_operations_must_be_a_class(
 
 
 def test_decorators_reject_function_with_wrong_signature(shop: trypact.Participant) -> None:
-    with pytest.raises(TypeError, match=r"allowed: a plain function of \(call, connection\)"):
+    with pytest.raises(TypeError, match=r"use a plain function that takes \(call, connection\)"):
         shop.saga("reserve", compensation=False)(lambda call: None)
 
 
@@ -118,7 +120,7 @@ async def test_async_handler_runs_with_async_fence(
     "handler", [async_handler, functools.partial(async_handler), AsyncCallable()]
 )
 def test_sync_fence_rejects_async_handler(shop: trypact.Participant, handler: Any) -> None:
-    message = r"is async, but SqlAlchemyFence runs handlers on threads; allowed: a plain function"
+    message = r"is async, but SqlAlchemyFence runs handlers on threads; use a plain function"
     with pytest.raises(TypeError, match=message):
         shop.message("notify")(handler)
 
@@ -140,7 +142,7 @@ async def test_async_fence_awaits_handler_below_a_plain_decorator(
 def test_async_fence_rejects_sync_handler(
     async_shop: trypact.Participant,
 ) -> None:
-    message = "is not async, but NoFence awaits handlers; allowed: an `async def`"
+    message = "is not async, but NoFence awaits handlers; use an `async def`"
     with pytest.raises(TypeError, match=message):
         async_shop.message("notify")(lambda call, connection: None)
 
@@ -172,7 +174,7 @@ def test_request_type_follows_handler_annotation(shop: trypact.Participant) -> N
 
     assert answer_one(shop, incoming()) == Ok(b'"Reserve"')
     refused = answer_one(shop, incoming(payload=b"{}", xid="y"))
-    assert refused == Refused("invalid payload: sku: is missing", failed=True)
+    assert refused == Refused("invalid payload: sku is missing", failed=True)
 
 
 def test_participant_ignores_unknown_fields_unless_action_is_strict(
@@ -189,7 +191,7 @@ def test_participant_ignores_unknown_fields_unless_action_is_strict(
     saga = newer._replace(kind=trypact.Kind.SAGA, branch_id="s")
 
     assert isinstance(answer_one(shop, saga), Ok)
-    reason = "invalid payload: view: is not a field of Reserve; allowed: sku"
+    reason = "invalid payload: view is not a field of Reserve, which has sku"
     assert answer_one(shop, newer) == Refused(reason, failed=True)
 
 
@@ -234,11 +236,13 @@ def test_decorators_reject_different_request_types(shop: trypact.Participant) ->
         def confirm(self, call: Call[Reserve], connection: Any) -> None: ...
         def cancel(self, call: Call[Other], connection: Any) -> None: ...
 
-    with pytest.raises(TypeError, match=r"try_ takes Reserve, and .*cancel takes Other; allowed"):
+    with pytest.raises(
+        TypeError, match=r"try_ takes Reserve, but .*cancel takes Other; use the same"
+    ):
         shop.tcc("reserve")(Reserves)
-    with pytest.raises(TypeError, match=r"the action takes Reserve, and .*cancel takes Other"):
+    with pytest.raises(TypeError, match=r"the action takes Reserve, but .*cancel takes Other"):
         shop.tcc(RESERVE)(Reserves)
-    with pytest.raises(TypeError, match=r"the action takes Other, and .*try_ takes Reserve"):
+    with pytest.raises(TypeError, match=r"the action takes Other, but .*try_ takes Reserve"):
         shop.tcc("reserve", request=Other)(Reserves)
 
 
@@ -313,14 +317,14 @@ def test_reserved_result_is_rejected_outside_of_tcc_try(shop: trypact.Participan
     shop.message("reserve")(lambda call, connection: trypact.Reserved(None, expires_in=1))
 
     with pytest.raises(
-        ParticipantError, match="deliver returned Reserved; allowed: only for the Try of a tcc"
+        ParticipantError, match="deliver returned Reserved, which only the Try of a tcc"
     ):
         answer_one(shop, incoming(DELIVER, Kind.MESSAGE))
 
 
 @pytest.mark.parametrize("expires_in", [0, -1, float("inf"), float("nan")])
 def test_reserved_rejects_zero_and_infinite_expiry(expires_in: float) -> None:
-    with pytest.raises(ValueError, match="allowed: a positive, finite number"):
+    with pytest.raises(ValueError, match="expires_in must be a positive, finite number"):
         trypact.Reserved(7, expires_in=expires_in)
 
 
@@ -354,14 +358,12 @@ def test_subscribe_rejects_duplicate_and_invalid_topics(shop: trypact.Participan
         shop.subscribe("order.paid", verb="other")
     with pytest.raises(ValueError, match=r"shop already subscribes to a\.b"):
         shop.subscribe("a.b", "a.b")
-    with pytest.raises(ValueError, match="no topics; allowed: at least one"):
+    with pytest.raises(ValueError, match="subscribe needs at least one topic"):
         shop.subscribe()
-    with pytest.raises(ValueError, match="'<lambda>' is not an action's verb"):
+    with pytest.raises(ValueError, match=r"an action's verb must be .*, got '<lambda>'"):
         shop.subscribe("a.b")(lambda call, connection: None)
     for wrong in ("", "Order.paid", "order.", "a b", "a" * 129):
-        with pytest.raises(
-            ValueError, match="is not a topic; allowed: lower-case words separated by dots"
-        ):
+        with pytest.raises(ValueError, match="a topic must be lower-case words separated by dots"):
             shop.subscribe(wrong)
     assert set(shop._declared.topics) == {"order.paid"}
 

@@ -61,17 +61,17 @@ def bank(url: str, tmp_path: Path) -> Participant:
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
-        ({"key": ()}, "key: is empty"),
-        ({"key": {"id": 1}}, "key: 1; allowed: a name"),
-        ({"column": ""}, "column: ''; allowed: a name"),
+        ({"key": ()}, "key must not be empty"),
+        ({"key": {"id": 1}}, "key must be a non-empty string, got 1"),
+        ({"column": ""}, "column must be a non-empty string, got ''"),
         ({"column": None, "free": "cents", "reserved": "Cents"}, "the column cents is named twice"),
         ({"where": {"cents": 1}}, "the column cents is named twice"),
         ({"where": {"id": 1}}, "the column id is named twice"),
         ({"where": {"rate": 1.5}}, "where"),
         ({"where": {"state": ["open"]}}, "where"),
         ({"key": ("id", "cents")}, "the column cents is named twice"),
-        ({"amount": "id"}, "amount: id is also a field of the key"),
-        ({"missing": ""}, "missing: ''; allowed: a reason"),
+        ({"amount": "id"}, "the amount id is also a field of the key"),
+        ({"missing": ""}, "missing must be a reason such as 'out_of_stock', got ''"),
     ],
 )
 def test_counter_rejects_invalid_names(arguments: dict[str, Any], error: str) -> None:
@@ -85,7 +85,7 @@ def test_counter_rejects_invalid_names(arguments: dict[str, Any], error: str) ->
 )
 def test_counter_requires_one_meaning_of_its_column(roles: str) -> None:
     columns: dict[str, Any] = {role: f"c{number}" for number, role in enumerate(roles.split())}
-    error = "needs `reserved`" if roles in ("free", "total") else "allowed: (?=.*free)(?=.*total)"
+    error = "needs `reserved`" if roles in ("free", "total") else "; use (?=.*free)(?=.*total)"
 
     with pytest.raises(ValueError, match=error):
         counter.take("checking", key="id", amount="n", **columns)
@@ -96,7 +96,7 @@ def test_counter_requires_one_meaning_of_its_column(roles: str) -> None:
     [
         ("message", TAKE, {}, "a tcc or saga action"),
         ("notice", TAKE, {}, "a tcc or saga action"),
-        ("saga", TAKE, {"compensation": False}, "no compensation=False"),
+        ("saga", TAKE, {"compensation": False}, "remove compensation=False"),
         (
             "saga",
             counter.take("checking", key="id", free="cents", reserved="held", amount="n"),
@@ -112,7 +112,7 @@ def test_counter_requires_one_meaning_of_its_column(roles: str) -> None:
 def test_participant_rejects_counter_in_an_unsafe_kind(
     bank: Participant, kind: str, handler: object, options: dict[str, bool], remedy: str
 ) -> None:
-    with pytest.raises(TypeError, match=f"bank.move: .*; allowed: {remedy}"):
+    with pytest.raises(TypeError, match=f"bank.move: .*; (use )?{remedy}"):
         getattr(bank, kind)("move", request=Move, handler=handler, **options)
 
 
@@ -124,7 +124,7 @@ def test_participant_rejects_counter_in_an_unsafe_kind(
         (float, int, "the field id cannot be a key"),
         (list[int], int, "the field id cannot be a key"),
         *(
-            (int, amount, "the amount n is no exact number")
+            (int, amount, "the amount n is not an exact number")
             for amount in (bool, str, Decimal, Annotated[float, Places(2)], int | float, Any)
         ),
     ],
@@ -139,7 +139,7 @@ def test_participant_rejects_request_that_a_counter_cannot_use(
 
 
 def test_participant_rejects_counter_without_a_typed_request(bank: Participant) -> None:
-    with pytest.raises(TypeError, match="has no field id; allowed: request="):
+    with pytest.raises(TypeError, match="has no field id; pass request="):
         bank.tcc("debit", handler=TAKE)
 
 
@@ -265,26 +265,38 @@ def test_file_and_attribute_show_the_sql_of_the_guide(url: str, tmp_path: Path) 
 
 # A part of the guide's file, its replacement, and the start of the error.
 INVALID_KEYS = [
-    ("take = {", "take = { where.a = 1.5,", "tcc.debit.take.where.a: is invalid"),
-    ("take = {", "take = { where.a.null = false,", "tcc.debit.take: where: the value of a"),
+    ("take = {", "take = { where.a = 1.5,", "tcc.debit.take.where.a is invalid"),
+    ("take = {", "take = { where.a.null = false,", "tcc.debit.take: the value of a in `where`"),
     ("take = {", "take = { where.a = {},", "tcc.debit.take.where.a"),
-    ("tcc.debit", "message.debit", "message.debit.take: is invalid; allowed: take in [tcc.NAME]"),
-    ("tcc.credit", "saga.credit", "saga.credit.add: is invalid; allowed: add in [tcc.NAME] or"),
-    ("take =", 'try.sql = "DELETE FROM a"\ntake =', "tcc.debit: has try and take; allowed: a"),
-    ('key = "id", ', "", "tcc.debit.take.key: is missing; allowed: the columns of a unique key"),
-    ('key = "id"', "key = []", "tcc.debit.take.key: is invalid; allowed: the columns"),
-    ('key = "id"', "key = [1]", "tcc.debit.take.key: is invalid; allowed: the columns"),
-    ('key = "id"', "key.id = 1", "tcc.debit.take.key.id: is invalid; allowed: a field"),
-    ("add = {", 'add = { reserved = "a",', "tcc.credit.add.reserved: is unknown; allowed: table,"),
+    ("tcc.debit", "message.debit", "message.debit.take is invalid; expected take in [tcc.NAME]"),
+    ("tcc.credit", "saga.credit", "saga.credit.add is invalid; expected add in [tcc.NAME] or"),
+    (
+        "take =",
+        'try.sql = "DELETE FROM a"\ntake =',
+        "tcc.debit must not have both try and take; expected a",
+    ),
+    ('key = "id", ', "", "tcc.debit.take.key is missing; expected the columns of a unique key"),
+    ('key = "id"', "key = []", "tcc.debit.take.key is invalid; expected the columns"),
+    ('key = "id"', "key = [1]", "tcc.debit.take.key is invalid; expected the columns"),
+    ('key = "id"', "key.id = 1", "tcc.debit.take.key.id is invalid; expected a field"),
+    (
+        "add = {",
+        'add = { reserved = "a",',
+        "tcc.credit.add.reserved is an unknown key; the valid keys are table,",
+    ),
 ]
 INVALID_MEANINGS = [
     ("take = {", 'take = { reserved = "held",', "tcc.debit.take: "),
     ("column =", "total =", "tcc.debit.take: "),
     ("take = {", "take = { where.a = 1,", "tcc.debit.take: the column checking.a does not exist"),
     ('"checking"', '"check"', "tcc.debit.take: the table check does not exist"),
-    ('"cents"', '"cent"', "tcc.debit.take: the column checking.cent does not exist; allowed: id,"),
+    (
+        '"cents"',
+        '"cent"',
+        "tcc.debit.take: the column checking.cent does not exist; the table's columns are id,",
+    ),
     ('id = "integer"', 'id = "string"', "tcc.debit.take: the column checking.id is INTEGER, but"),
-    ('n = "integer"', 'n = "string"', "tcc.debit.take: the amount n is no exact"),
+    ('n = "integer"', 'n = "string"', "tcc.debit.take: the amount n is not an exact"),
     ('n = "integer"', 'n = "integer?"', "tcc.debit.take: the field n is optional"),
     ('n = "integer"', 'm = "integer"', "tcc.debit.take: the request has no field n"),
 ]

@@ -64,7 +64,7 @@ def test_tcc_rejects_class_without_confirm(fence: SqlAlchemyFence) -> None:
     participant: Any = trypact.Participant("shop", fence=fence)
 
     with pytest.raises(
-        TypeError, match=r"shop\.reserve: Steps has no confirm; allowed: a class with try_"
+        TypeError, match=r"shop\.reserve: Steps has no confirm; use a class with try_"
     ):
         participant.tcc("reserve")(Steps)
 
@@ -110,7 +110,7 @@ def test_decorators_reject_handler_with_wrong_signature(
     fence: SqlAlchemyFence, handler: Any, message: str
 ) -> None:
     participant: Any = trypact.Participant("shop", fence=fence)
-    text = f"shop.notify: {message}.*allowed: a plain function of (call, connection)"
+    text = f"shop.notify: {message}.*use a plain function that takes (call, connection)"
     pattern = re.escape(text).replace(re.escape(".*"), ".*")
 
     for decorator in (participant.message, participant.notice):
@@ -161,10 +161,10 @@ class WrongArguments:
 @pytest.mark.parametrize(
     ("handler", "message"),
     [
-        (WrongArguments().bare, "is a Request; allowed: call: Call[...]"),
-        (WrongArguments().swapped, "is a Connection; allowed: call: Call[...]"),
-        (WrongArguments().one, "is a Call[Request]; allowed: calls: Seq"),
-        (WrongArguments().bares, "is a Sequence[Request]; allowed"),
+        (WrongArguments().bare, "must be `call: Call[...]`, got a Request"),
+        (WrongArguments().swapped, "must be `call: Call[...]`, got a Connection"),
+        (WrongArguments().one, "must be `calls: Sequence[Call[...]]`, got a Call[Request]"),
+        (WrongArguments().bares, "must be `calls: Sequence[Call[...]]`, got a Sequence[Request]"),
     ],
 )
 def test_decorators_reject_handler_with_wrong_annotation(
@@ -203,7 +203,7 @@ def test_decorators_only_warn_of_suspicious_names(
 
 
 def test_serve_rejects_participant_without_actions(fence: SqlAlchemyFence) -> None:
-    with pytest.raises(ValueError, match="shop has no actions; allowed: at least one"):
+    with pytest.raises(ValueError, match="shop has no actions; register at least one"):
         trypact.Participant("shop", fence=fence).serve()
 
 
@@ -291,7 +291,9 @@ def test_batch_handler_returns_one_result_for_each_call(
 
     assert results[:2] == [Ok(b'{"one":1}'), Refused("two")]
     assert isinstance(results[2], trypact.RetryLater)
-    assert results[3] == Refused("invalid payload: is a string, not an integer", failed=True)
+    assert results[3] == Refused(
+        "invalid payload: the value is a string, not an integer", failed=True
+    )
     assert results[4:] == [Pending(), Ok()]
     # The handler does not receive the call with the invalid payload, and reruns the accepted ones.
     assert handlers.batch_sizes == [5, 3]
@@ -356,14 +358,14 @@ def test_calls_share_a_transaction_only_within_one_batch_handler(fence: SqlAlche
 @pytest.mark.parametrize("delay", [-0.001, 1.001, "1"])
 def test_participant_rejects_batch_delay_out_of_range(fence: SqlAlchemyFence, delay: Any) -> None:
     assert trypact.Participant("shop", fence=fence, batch_delay=1).runner.batch_delay == 1
-    with pytest.raises(ValueError, match="allowed: 0 to 1 second"):
+    with pytest.raises(ValueError, match="must be between 0 and 1 second"):
         trypact.Participant("shop", fence=fence, batch_delay=delay)
 
 
 def test_batch_handler_rejects_wrong_signature(fence: SqlAlchemyFence) -> None:
     participant: Any = trypact.Participant("shop", fence=fence)
 
-    with pytest.raises(TypeError, match=r"allowed: a plain function of \(calls, connection\)"):
+    with pytest.raises(TypeError, match=r"use a plain function that takes \(calls, connection\)"):
         participant.message("notify")(trypact.batch_handler(lambda calls: None))
     with pytest.raises(TypeError, match="a builtin_function_or_method cannot be marked"):
         trypact.batch_handler(max)
@@ -372,21 +374,21 @@ def test_batch_handler_rejects_wrong_signature(fence: SqlAlchemyFence) -> None:
 @pytest.mark.parametrize("number", ["workers", "batch_size"])
 def test_participant_rejects_numbers_below_one(fence: SqlAlchemyFence, number: str) -> None:
     arguments: Any = {number: 0}
-    with pytest.raises(ValueError, match=f"{number}: 0; allowed: a whole number, at least 1"):
+    with pytest.raises(ValueError, match=f"{number} must be an integer of at least 1, got 0"):
         trypact.Participant("shop", fence=fence, **arguments)
 
 
 @pytest.mark.parametrize("number", ["8", 1.5, True, None])
 def test_participant_rejects_numbers_of_wrong_type(fence: SqlAlchemyFence, number: Any) -> None:
-    with pytest.raises(ValueError, match=re.escape(f"workers: {number!r}; allowed: a whole")):
+    with pytest.raises(
+        ValueError, match=re.escape(f"workers must be an integer of at least 1, got {number!r}")
+    ):
         trypact.Participant("shop", fence=fence, workers=number)
 
 
 def test_participant_rejects_name_of_wrong_type(fence: SqlAlchemyFence) -> None:
     nameless: Any = None
-    with pytest.raises(
-        ValueError, match=r"None is not a participant's name; allowed: a lower-case"
-    ):
+    with pytest.raises(ValueError, match=r"a participant's name must be a lower-case .*, got None"):
         trypact.Participant(nameless, fence=fence)
 
 
@@ -394,9 +396,9 @@ def test_decorators_reject_missing_action_name(
     fence: SqlAlchemyFence,
 ) -> None:
     participant: Any = trypact.Participant("shop", fence=fence)
-    with pytest.raises(TypeError, match=r"action: is <class .*@shop\.tcc\('reserve'\)"):
+    with pytest.raises(TypeError, match=r"action must be .*@shop\.tcc\('reserve'\), got <class "):
         participant.tcc(Handlers)
-    with pytest.raises(TypeError, match=r"action: is <fun.*@shop\.message\('reserve'\)"):
+    with pytest.raises(TypeError, match=r"action must be .*@shop\.message\('reserve'\), got <fun"):
         participant.message(lambda call, connection: None)
 
 
@@ -431,7 +433,7 @@ def test_action_registers_its_call_timeout(fence: SqlAlchemyFence) -> None:
 
 @pytest.mark.parametrize("seconds", [0, 0.09, 3601, float("nan"), "5s", True])
 def test_decorators_reject_invalid_call_timeout(fence: SqlAlchemyFence, seconds: Any) -> None:
-    with pytest.raises((ValueError, TypeError), match="call_timeout: "):
+    with pytest.raises((ValueError, TypeError), match="call_timeout must be "):
         Participant("shop", fence=fence).message("ship", call_timeout=seconds)
 
 

@@ -77,40 +77,77 @@ def run(folder: Path, text: str, *options: str, **variables: str) -> tuple[int, 
 
 
 # A part of the example, its replacement, and the start of the error.
+WORD = "a lower-case word of at most 64 characters (a to z, 0 to 9 and _) that starts with a letter"
 INVALID_KEYS = [
-    ("name =", "nam =", "nam: is unknown; allowed: name, database, tcc, saga, message"),
-    ('name = "stock"', "", "name: is missing; allowed: the first part"),
-    ("[tcc.reserve]", "[tcc]", "tcc.request.sku: is unknown; allowed: request, strict, result,"),
-    ("[tcc.reserve]", "[saga.reserve]", "saga.reserve.confirm: is unknown; allowed: request,"),
-    ("[tcc.reserve]", "[[tcc.reserve]]", "tcc.reserve: is invalid; allowed: a table with"),
-    ("try.refuse", "try.refused", "tcc.reserve.try.refused: is unknown; allowed: sql, refuse,"),
-    (CONFIRM, "", "tcc.reserve.confirm: is missing; allowed: a table with a statement"),
-    ("confirm.sql", "confirm", "tcc.reserve.confirm: is invalid; allowed: a table with a"),
-    ('"integer"', '"decimal"', 'tcc.reserve.request.n: is invalid; allowed: "string", "integer"'),
-    ('"integer"', "[]", "tcc.reserve.request.n: is invalid; allowed: "),
-    ('"integer"', '[{ a = "int" }]', "tcc.reserve.request.n.a: is invalid; allowed: "),
-    ('refuse = "out_of_stock"', "rows = true", "tcc.reserve.try.rows: is invalid; allowed: the"),
-    ('refuse = "out_of_stock"', 'rows = [1, "x"]', "tcc.reserve.try.rows: is invalid; allowed:"),
+    (
+        "name =",
+        "nam =",
+        "nam is an unknown key; the valid keys are name, database, tcc, saga, message",
+    ),
+    ('name = "stock"', "", "name is missing; expected the first part"),
+    (
+        "[tcc.reserve]",
+        "[tcc]",
+        "tcc.request.sku is an unknown key; the valid keys are request, strict, result,",
+    ),
+    (
+        "[tcc.reserve]",
+        "[saga.reserve]",
+        "saga.reserve.confirm is an unknown key; the valid keys are request,",
+    ),
+    ("[tcc.reserve]", "[[tcc.reserve]]", "tcc.reserve is invalid; expected a table with"),
+    (
+        "try.refuse",
+        "try.refused",
+        "tcc.reserve.try.refused is an unknown key; the valid keys are sql, refuse,",
+    ),
+    (CONFIRM, "", "tcc.reserve.confirm is missing; expected a table with a statement"),
+    ("confirm.sql", "confirm", "tcc.reserve.confirm is invalid; expected a table with a"),
+    ('"integer"', '"decimal"', 'tcc.reserve.request.n is invalid; expected "string", "integer"'),
+    ('"integer"', "[]", "tcc.reserve.request.n is invalid; expected "),
+    ('"integer"', '[{ a = "int" }]', "tcc.reserve.request.n.a is invalid; expected "),
+    ('refuse = "out_of_stock"', "rows = true", "tcc.reserve.try.rows is invalid; expected the"),
+    ('refuse = "out_of_stock"', 'rows = [1, "x"]', "tcc.reserve.try.rows is invalid; expected"),
 ]
 INVALID_MEANINGS = [
-    ('"stock"', '"Stock"', "name: 'Stock' is not a participant's name; allowed: a lower-case"),
-    ("tcc.reserve", "tcc.Reserve", "tcc.Reserve: 'Reserve' is not an action's verb; allowed:"),
-    (EXAMPLE[EXAMPLE.index("[tcc") :], "", "has no actions; allowed: [tcc.NAME]"),
-    ('database = "sqlite:///stock.db"', "", "database: is missing; allowed: postgresql://"),
-    ("sqlite:///", "oracle://", "database: is invalid; allowed: postgresql://"),
-    ("stock.db", "other.db", "database: other.db is not a file; allowed:"),
-    ("sqlite://", "mysql://a:hunter@db", "database: has a password; allowed: a password in TRY"),
-    ('refuse = "out_of_stock"', "rows = [2, 1]", "tcc.reserve.try: rows: (2, 1); allowed: a"),
-    ('refuse = "out_of_stock"', 'each = "n"', "tcc.reserve.try.each: is invalid; allowed: the"),
-    ('"out_of_stock"', '["a b", "c"]', "tcc.reserve.try: code: 'a b'; allowed: 1 to 64"),
-    ("UPDATE stock SET held", "SELECT", "tcc.reserve.confirm: sql: 'SELECT = held"),
-    ("held - :n", "held - :m", "tcc.reserve.confirm.sql: :m is not declared; allowed: :sku, :n,"),
-    ("held - :n", "held - :try_n", "tcc.reserve.confirm.sql: :try_n is not declared; allowed:"),
-    ('"integer"', '["integer"]', "tcc.reserve.try.sql: has the list :n, and"),
-    ('"integer"', '"decimal(2)"', "tcc.reserve.try.sql: has the parameter :n, which has frac"),
-    ('"integer"', '"integer?"', "tcc.reserve.try.sql: computes with :n, which is optional, and"),
+    ('"stock"', '"Stock"', f"name: a participant's name must be {WORD}, got 'Stock'"),
+    ("tcc.reserve", "tcc.Reserve", f"tcc.Reserve: an action's verb must be {WORD}, got 'Reserve'"),
+    (EXAMPLE[EXAMPLE.index("[tcc") :], "", "the file has no actions; add a table [tcc.NAME]"),
+    ('database = "sqlite:///stock.db"', "", "database: the URL is missing; expected postgresql://"),
+    ("sqlite:///", "oracle://", "database: the URL is invalid; expected postgresql://"),
+    ("stock.db", "other.db", "database: other.db is not a file; use an existing"),
+    (
+        "sqlite://",
+        "mysql://a:hunter@db",
+        "database: the URL must not contain a password; put it in TRY",
+    ),
+    ('refuse = "out_of_stock"', "rows = [2, 1]", "tcc.reserve.try: rows cannot be (2, 1); use a"),
+    ('refuse = "out_of_stock"', 'each = "n"', "tcc.reserve.try.each must be the name of a list"),
+    ('"out_of_stock"', '["a b", "c"]', "tcc.reserve.try: a refusal's code must be 1 to 64"),
+    (
+        "UPDATE stock SET held",
+        "SELECT",
+        "tcc.reserve.confirm: sql must be one INSERT, UPDATE or DELETE, but 'SELECT = held",
+    ),
+    ("held - :n", "held - :m", "tcc.reserve.confirm.sql: :m is not declared; use one of :sku, :n,"),
+    ("held - :n", "held - :try_n", "tcc.reserve.confirm.sql: :try_n is not declared; use one of"),
+    ('"integer"', '["integer"]', "tcc.reserve.try.sql: the statement has the list :n, and"),
+    (
+        '"integer"',
+        '"decimal(2)"',
+        "tcc.reserve.try.sql: the statement has the parameter :n, which has frac",
+    ),
+    (
+        '"integer"',
+        '"integer?"',
+        "tcc.reserve.try.sql: the statement computes with :n, which is optional, and",
+    ),
     ('"integer"', '"integer = 0.5"', "tcc.reserve.request: n: the default 0.5 is not an integer"),
-    ('"integer"', '"integer = one"', "tcc.reserve.request: n: the default one is not TOML; allowe"),
+    (
+        '"integer"',
+        '"integer = one"',
+        "tcc.reserve.request: n: the default one is not valid TOML; use",
+    ),
 ]
 
 
@@ -130,7 +167,9 @@ def test_error_names_the_file_and_the_key_without_words_of_python(
 
 
 def test_error_names_the_line_when_the_file_is_not_toml(tmp_path: Path) -> None:
-    assert re.match(r"stock.toml: is not TOML .*line 2", run(tmp_path, "\ufeff\nname = a")[1])
+    assert re.match(
+        r"stock.toml: the file is not valid TOML .*line 2", run(tmp_path, "\ufeff\nname = a")[1]
+    )
 
 
 def test_start_stops_listening_when_a_tls_file_is_missing(url: str, tmp_path: Path) -> None:
@@ -176,7 +215,10 @@ def test_database_checks_statements_without_a_change(url: str, tmp_path: Path) -
 
     for condition in ("WERE sku = :sku", "WHERE sku = ?", "WHERE sku = @sku", "WHERE sku = ':sku'"):
         code, output = check(f"UPDATE stock SET held = :n {condition}")
-        assert re.match(r"stock\.toml: tcc\.reserve\.confirm(\.|: )sql: ", output)
+        assert re.match(
+            r"stock\.toml: tcc\.reserve\.confirm(\.sql: |: sql has |: the SQL cannot be checked)",
+            output,
+        )
 
     assert {path: path.read_bytes() for path in files} == files
     assert sql.execute(url, "SELECT count(*), min(free) FROM stock") == [(2, 100)]
@@ -196,7 +238,7 @@ def test_check_rejects_parameters_that_would_fail_or_change_in_a_call(
         ":sku IS NULL": "could not determine data type",
         ":m IS NULL": "could not determine data type",
         "CURRENT_DATE < :try_due + 1": "operator does not exist",
-        "sku = 'of :sku'": "has a parameter within quotes",
+        "sku = 'of :sku'": "has a parameter inside quotes",
     }.items():
         text = file.replace(CONFIRM, f'confirm.sql = "DELETE FROM stock WHERE {condition}"')
         assert error in run(tmp_path, text, "--check", TRYPACT_DATABASE=url)[1]
@@ -234,7 +276,10 @@ def test_table_that_cannot_roll_back_is_rejected(url: str, tmp_path: Path) -> No
     code, output = run(tmp_path, EXAMPLE, "--check", TRYPACT_DATABASE=url)
 
     assert code == 1
-    assert "try.sql: the table stock uses MyISAM, which cannot roll back; allowed: InnoDB" in output
+    assert (
+        "try.sql: the table stock uses MyISAM, which cannot roll back; convert it to InnoDB"
+        in output
+    )
 
 
 @pytest.fixture
@@ -268,7 +313,7 @@ def test_start_needs_the_password_and_each_right(url: str, user: str, tmp_path: 
 
     assert re.match("stock.toml: database: .*locked", error(TRYPACT_DATABASE_PASSWORD="hunter€"))
     assert "unknown_option" in error(TRYPACT_DATABASE=f"{user}?unknown_option=1")
-    assert "_FILE cannot be read" in error(TRYPACT_DATABASE_PASSWORD_FILE="hunter")
+    assert "_FILE must name a readable file" in error(TRYPACT_DATABASE_PASSWORD_FILE="hunter")
     assert re.match(r"stock.toml: tcc.reserve.try.sql: .* denied", error())
     sql.execute(url, "GRANT UPDATE ON stock TO locked")
     assert re.match(r"stock.toml: the table trypact_fence.* denied", error())
@@ -280,7 +325,7 @@ def test_start_needs_the_password_and_each_right(url: str, user: str, tmp_path: 
     assert re.match(r"stock.toml: the table trypact_fence.* denied", error("--check"))
     sql.execute(url, "GRANT DELETE ON trypact_fence TO locked")
     assert error("--check", TRYPACT_DATABASE_PASSWORD="hunter @/ä€") == ""
-    assert error("--listen", "nowhere").startswith("listen: is 'nowhere'; allowed: HOST:PORT")
+    assert re.match(r"listen must be HOST:PORT .*, got 'nowhere'", error("--listen", "nowhere"))
 
 
 @pytest.mark.mariadb
@@ -353,7 +398,7 @@ async def test_file_declares_each_form_of_a_statement(
         await env.execute("a", [take(tea=1, cup=2), log, trypact.message("stock.restock")], xid="x")
         with pytest.raises(trypact.TransactionCancelled, match="sold_out: come back later"):
             await env.execute("b", [hold, take(tea=5), take(cup=9999)])
-        with pytest.raises(trypact.TransactionFailed, match=r"lines\[0\].n: is a number, not an"):
+        with pytest.raises(trypact.TransactionFailed, match=r"lines\[0\].n is a number, not an"):
             await env.execute("c", [take(tea=0.5)])
         await env.run_until_idle()
 

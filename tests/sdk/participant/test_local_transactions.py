@@ -190,5 +190,5 @@ def test_saga_without_compensation_rejects_a_cancel(tmp_path: Path) -> None:
     class Log:
         try_ = cancel = statement("INSERT INTO log VALUES (:xid)")
 
-    with pytest.raises(TypeError, match="has a cancel, which would never be called"):
+    with pytest.raises(TypeError, match="has a cancel that would never be called"):
         bank.saga("log", compensation=False)(Log)

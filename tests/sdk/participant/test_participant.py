@@ -160,11 +160,11 @@ async def test_handler_answers_are_converted_to_wire_format(
 @pytest.mark.parametrize(
     ("payload", "message"),
     [
-        (b"", "is null, not an object of quantity, sku"),
-        (b"\xff", "is not JSON"),
-        (b'{"sku":"a"}', "quantity: is missing"),
-        (b'{"sku":"a","quantity":"2"}', "quantity: is a string, not an integer"),
-        (b"[" * 100_000, "is not JSON"),
+        (b"", "the value is null, not an object of quantity, sku"),
+        (b"\xff", "the value is not JSON"),
+        (b'{"sku":"a"}', "quantity is missing"),
+        (b'{"sku":"a","quantity":"2"}', "quantity is a string, not an integer"),
+        (b"[" * 100_000, "the value is not JSON"),
     ],
 )
 async def test_invalid_payload_is_refused_permanently(
@@ -260,7 +260,7 @@ async def test_try_fails_with_the_size_of_an_oversized_result(
 
     refused = (await call_participant("Try", xid="y")).refused
     assert refused.failed
-    assert "65537 bytes; allowed: at most 65536" in refused.reason
+    assert "at most 65536 bytes, got 65537" in refused.reason
 
 
 async def test_result_without_json_form_is_rejected(
@@ -268,7 +268,7 @@ async def test_result_without_json_form_is_rejected(
 ) -> None:
     scripted.behaviour = lambda: {"when": object()}
 
-    error = "returned an invalid result: when: is of type object"
+    error = "returned an invalid result: when is of type object"
     assert error in (await call_participant("Try")).error.message
 
 
@@ -411,7 +411,7 @@ def test_participant_process_exits_when_port_is_used(tmp_path: Path) -> None:
 
     assert running.returncode == 1
     assert output.startswith(
-        f"inventory cannot listen on {listen}: Address already in use; allowed"
+        f"inventory cannot listen on {listen}: Address already in use; use a free"
     )
     assert output.count("\n") == 1
 
@@ -615,7 +615,7 @@ async def test_registration_logs_warning_about_different_actions(
         if instance == "one":
             assert not caplog.text
             first = registration
-    assert "warning of the coordinator at" in caplog.text
+    assert "warning from the coordinator at" in caplog.text
     assert "other instances of 'inventory' are live and" in caplog.text
     await registration.stop()
     await first.stop()

@@ -224,9 +224,9 @@ async def test_completer_rejects_pending_and_async_effects(
     async def async_effect(connection: Connection) -> None: ...
 
     executed = await start_pending(world, client)
-    with pytest.raises(errors.ParticipantError, match="an effect returned PENDING"):
+    with pytest.raises(errors.ParticipantError, match="an effect must not return PENDING"):
         await completer.run("17", "charge", "try", lambda connection: trypact.PENDING)
-    with pytest.raises(TypeError, match="the effect is async, but its fence is not"):
+    with pytest.raises(TypeError, match="not async, because its fence is not async"):
         await completer.run("17", "charge", "try", async_effect)
     await completer.complete("17", "charge", "try")
     assert (await executed).confirmed

@@ -93,8 +93,8 @@ def test_lock_waits_are_counted_and_logged_once_a_minute(
         running.report_lock_wait(IncomingCall(xid, "b", "bank.take", Kind.TCC, Operation.TRY))
 
     line = (
-        "bank.take try of {} did not get a lock that another local transaction holds, and runs "
-        "again"
+        "bank.take try of {} did not get a lock that another local transaction holds, and is "
+        "retried"
     )
     assert caplog.messages == [
         line.format("a"),

@@ -444,7 +444,7 @@ async def test_scheduler_returns_calls_that_wait_too_long(
         True,
     ]
     assert [str(answer) for answer in answers] == [
-        "an earlier call of this branch still runs",
+        "an earlier call of this branch is still running",
         *["the participant is busy and has not started the call"] * 2,
     ]
     assert participant.checks > 0

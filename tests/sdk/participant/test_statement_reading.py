@@ -80,11 +80,11 @@ def test_reader_gets_a_statement_of_core_with_the_quotes_of_each_dialect() -> No
 @pytest.mark.parametrize(
     ("sql", "message"),
     [
-        ("UPDATE account SET n = NEXT VALUE FOR numbers", "not understood.*or a plain handler"),
+        ("UPDATE account SET n = NEXT VALUE FOR numbers", "not understood.*or use a plain handler"),
         ("UPDATE account SET note = 'open", "not understood"),
         ("UPDATE account SET cents = 0 -- WHERE id = :id", "the use of :id"),
         ("UPDATE account SET cents = :cents /*! - :cents */", "a comment that begins with"),
-        ("UPDATE account SET note = 'of :id' WHERE id = :id", "a parameter within quotes"),
+        ("UPDATE account SET note = 'of :id' WHERE id = :id", "a parameter inside quotes"),
         ("UPDATE account SET cents = ?", "parameters such as :sku"),
         ("UPDATE account # it's\n SET n = 1; DELETE FROM account WHERE a = ''", "several"),
     ],

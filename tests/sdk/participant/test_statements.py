@@ -62,7 +62,7 @@ def shop(tmp_path: Path) -> Participant:
     ],
 )
 def test_statement_rejects_anything_but_one_insert_update_or_delete(sql: Any) -> None:
-    with pytest.raises(ValueError, match="allowed: one INSERT, UPDATE or DELETE"):
+    with pytest.raises(ValueError, match="must be one INSERT, UPDATE or DELETE"):
         statement(sql)
 
 
@@ -88,7 +88,7 @@ def test_participant_rejects_parameter_from_try_without_result(shop: Participant
         try_ = TAKE
         cancel = statement("DELETE FROM stock WHERE id = :try_id")
 
-    with pytest.raises(TypeError, match="allowed: a Try with RETURNING"):
+    with pytest.raises(TypeError, match="add RETURNING to the Try"):
         shop.saga("take", request=Take)(Takes)
 
 
@@ -108,7 +108,7 @@ UNTRANSLATED = [
     STOCK.update().values(free=1),
     TABLE.update().values(free=sa.select(sa.table("rate", sa.column("n")).c.n).scalar_subquery()),
 ]
-REMEDY = "would ignore the engine's schema_translate_map.*allowed: .* search_path"
+REMEDY = "would ignore the engine's schema_translate_map.*; use .* search_path"
 
 
 @pytest.mark.parametrize("sql", UNTRANSLATED)
@@ -160,7 +160,7 @@ def deliver(shop: Participant, payload: bytes, verb: str = "take", xid: str = "x
 
 @pytest.mark.parametrize("request_type", [None, dict, dict[str, Any], bytes, Take | dict])
 def test_participant_rejects_untyped_request(shop: Participant, request_type: Any) -> None:
-    with pytest.raises(TypeError, match=":n, whose type is unknown; allowed: request="):
+    with pytest.raises(TypeError, match=":n, whose type is unknown; pass request="):
         shop.message("take", request=request_type)(TAKE)
 
 
@@ -176,7 +176,7 @@ def test_statement_in_plain_handler_rejects_untyped_request(shop: Participant) -
     ("fields", "each", "message"),
     [
         ({"n": Any}, None, "type is unknown"),
-        ({"n": list[int] | None}, None, "would succeed for a part of it"),
+        ({"n": list[int] | None}, None, "would succeed even if only part of the list matched"),
         ({"lines": list[dict[str, Any]]}, "lines", "type is unknown"),
         ({"n": int}, "lines", "has each='lines'"),
         ({"n": str}, "n", "has each='n'"),
@@ -267,7 +267,7 @@ def test_handler_annotation_keeps_the_places_of_a_list(shop: Participant) -> Non
     @shop.message("take")
     def take(call: Call[list[Cents]], connection: Any) -> None: ...
 
-    reason = "invalid payload: [1]: would be rounded; allowed: 2 decimal places"
+    reason = "invalid payload: [1] would be rounded; use at most 2 decimal places"
     assert deliver(shop, b"[1, 1.005]") == Refused(reason, failed=True)
 
 
@@ -276,7 +276,7 @@ def test_try_fails_when_its_result_exceeds_its_places(shop: Participant) -> None
     shop.saga("take", compensation=False)(lambda call, connection: held(Decimal("1.005")))
     call = IncomingCall("x", "b", "shop.take", Kind.SAGA, Operation.TRY)
 
-    with pytest.raises(ParticipantError, match="fee: would be rounded"):
+    with pytest.raises(ParticipantError, match="fee would be rounded"):
         answer_one(shop, call)
 
 
@@ -296,10 +296,13 @@ def test_statement_runs_for_each_element_of_a_model(shop: Participant, codec: st
 @pytest.mark.parametrize(
     ("sql", "options", "message"),
     [
-        ("INSERT IGNORE INTO seat VALUES (:n)", {}, "IGNORE alters"),
-        ("update ignore seat SET n = :n", {}, "IGNORE alters"),
+        ("INSERT IGNORE INTO seat VALUES (:n)", {}, "IGNORE, which alters"),
+        ("update ignore seat SET n = :n", {}, "IGNORE, which alters"),
         ("DELETE FROM seat RETURNING n", {"each": "lines"}, "the result is one row"),
-        *(("DELETE FROM seat", {"rows": rows}, "rows: ") for rows in (0, "any", (2, 1), (-1, 1))),
+        *(
+            ("DELETE FROM seat", {"rows": rows}, "rows cannot be ")
+            for rows in (0, "any", (2, 1), (-1, 1))
+        ),
     ],
 )
 def test_statement_rejects_invalid_declaration(sql: str, options: Any, message: str) -> None:
@@ -323,10 +326,10 @@ def test_try_fails_when_its_result_lacks_parameter_of_cancel(shop: Participant) 
 
 
 def test_statement_rejects_parameter_with_a_value() -> None:
-    with pytest.raises(ValueError, match="the parameter :n has a value"):
+    with pytest.raises(ValueError, match="the parameter :n already has a value"):
         statement(STOCK.update().values(free=STOCK.c.free - sa.bindparam("n", 1)))
 
 
 def test_statement_rejects_upsert_of_mysql_that_could_never_refuse() -> None:
-    with pytest.raises(ValueError, match="allowed: a plain INSERT"):
+    with pytest.raises(ValueError, match="use a plain INSERT"):
         statement("INSERT INTO seat VALUES (:n) ON DUPLICATE KEY UPDATE n = n", refuse="taken")

@@ -275,12 +275,12 @@ def test_participant_rejects_invalid_databases(tmp_path: Path) -> None:
         AsyncSqlAlchemyFence(async_sqlite_engine("a.db")),
     )
     for fences, choose, error in [
-        ({"a": fence}, None, "a function from a call to a name"),
-        (fence, str, "a function from a call to a name"),
+        ({"a": fence}, None, "a function that maps a call to a database name"),
+        (fence, str, "a function that maps a call to a database name"),
         ({}, str, "at least one"),
         ({"a" * 65: fence}, str, "1 to 64 ASCII"),
-        ({1: fence}, str, "has the key 1"),
-        ({"a": fence, "b": other}, str, "one class"),
+        ({1: fence}, str, r"each key of fence must be a string .*, got 1"),
+        ({"a": fence, "b": other}, str, "the same class"),
     ]:
         with pytest.raises((TypeError, ValueError), match=error):
             trypact.Participant("bank", fence=fences, database=choose)

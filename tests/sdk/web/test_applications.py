@@ -156,12 +156,12 @@ async def test_servers_take_the_free_ports_of_a_range(engine: Engine) -> None:
 @pytest.mark.parametrize(
     ("listen", "advertise", "message"),
     [
-        ("0.0.0.0:7115-7100", None, "the lower port first"),
+        ("0.0.0.0:7115-7100", None, "the lower port of its range first"),
         ("0.0.0.0:0-7100", None, "a port from 1 to 65535"),
         ("0.0.0.0:7100-65536", None, "a port from 1 to 65535"),
         ("0.0.0.0:7100-7115", "shop:7100", "a host without a port"),
-        ("0.0.0.0:7100", "7100", "advertise: is '7100'"),
-        ("unix:/run/shop", "shop", "advertise: is 'shop'"),
+        ("0.0.0.0:7100", "7100", "advertise must be HOST:PORT .*, got '7100'"),
+        ("unix:/run/shop", "shop", "advertise must be HOST:PORT .*, got 'shop'"),
     ],
 )
 def test_invalid_addresses_are_rejected_before_the_start(

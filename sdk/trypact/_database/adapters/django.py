@@ -148,7 +148,7 @@ class DjangoDatabase(SqlDatabase):
         if not connection.get_autocommit():
             raise ParticipantError(
                 f"the database {self._using!r} is not in autocommit mode, so atomic() would not "
-                "commit; allowed: an alias without AUTOCOMMIT = False"
+                "commit; use an alias without AUTOCOMMIT = False"
             )
         return connection
 
@@ -173,7 +173,7 @@ class DjangoDatabase(SqlDatabase):
 class DjangoTransaction(SqlTransaction):
     """An `atomic()` block: that of `begin`, or the caller's."""
 
-    _remedy = "writes to the database of DjangoFence(using=...)"
+    _remedy = "the database of DjangoFence(using=...)"
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         dialect = dialect_of(connection)

@@ -264,8 +264,8 @@ class SqlTransaction(SqlConnection):
     def note_other_write(self, what: str) -> ParticipantError:
         """Return the error for a write outside of this transaction, which replaces any answer."""
         self._other_write = self.note_violation(
-            f"{what}, outside of its local transaction; allowed: {self._remedy}, or "
-            "`with trypact.fence.allow_other_connections()` for a write that is never rolled back"
+            f"{what}, outside of its local transaction; use {self._remedy}, or `with "
+            "trypact.fence.allow_other_connections()` for a write that is never rolled back"
         )
         return self._other_write
 

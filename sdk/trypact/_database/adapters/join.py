@@ -38,4 +38,4 @@ def transaction_of(handle: SqlHandle) -> SqlTransaction:
         from trypact._database.adapters.psycopg import PsycopgTransaction
 
         return PsycopgTransaction(handle)
-    raise not_a_connection(handle, "a connection of SQLAlchemy, Django or psycopg")
+    raise not_a_connection(handle, "a SQLAlchemy, Django or psycopg connection")

@@ -30,7 +30,7 @@ class LocalDatabase:
         is_async = is_loaded_type(engine, "sqlalchemy.ext.asyncio", "AsyncEngine")
         if not is_async and not isinstance(engine, Engine):
             raise TypeError(
-                f"{type(engine).__name__} is not an Engine or AsyncEngine of SQLAlchemy"
+                f"engine must be a SQLAlchemy Engine or AsyncEngine, got a {type(engine).__name__}"
             )
         engine = engine if isinstance(engine, Engine) else engine.sync_engine
         self._is_async = engine.dialect.is_async

@@ -39,8 +39,8 @@ Connect = Callable[[], AbstractContextManager[Connection[object]]]
 _COLUMNS = """SELECT column_name FROM information_schema.columns
     WHERE table_schema = coalesce(%s, current_schema()) AND table_name = %s"""
 _SQL_ASCII = (
-    "the connection's client_encoding is SQL_ASCII, so psycopg returns texts as bytes; allowed: "
-    "UTF8, for example with `psycopg.connect(url, client_encoding='UTF8')`"
+    "the connection's client_encoding is SQL_ASCII, so psycopg returns text as bytes; use UTF8, "
+    "for example with `psycopg.connect(url, client_encoding='UTF8')`"
 )
 
 # The pools of the running handlers.

@@ -49,12 +49,13 @@ _SAVEPOINTS: dict[type, str] = {
     expression.RollbackToSavepointClause: "ROLLBACK TO SAVEPOINT",
 }
 _NO_ENGINE = (
-    "engine: the sessions have no default engine yet; allowed: a factory with `bind=engine`, or "
-    "Flask's `db.session` inside `with app.app_context()`, for example in the application factory"
+    "the sessions passed as engine have no default engine yet; use a factory with `bind=engine`, "
+    "or Flask's `db.session` inside `with app.app_context()`, for example in the application "
+    "factory"
 )
 _DISCARDED = (
     "discarded writes of its session by a rollback, close(), remove() or the end of an application "
-    "context; allowed: commit() first, raising Refuse, or `with session.begin_nested()` around "
+    "context; call commit() first, raise Refuse, or put `with session.begin_nested()` around "
     "writes that may fail or be undone"
 )
 
@@ -74,8 +75,8 @@ class SessionFactory:
             self.create.class_ = with_checked_awaits(self.create.class_)
         elif not is_scoped and not isinstance(source, sessionmaker):
             raise ValueError(
-                f"engine: is a {type(source).__name__}; allowed: an engine, a sessionmaker or a "
-                "scoped session of SQLAlchemy"
+                "engine must be a SQLAlchemy engine, sessionmaker or scoped session, got a "
+                f"{type(source).__name__}"
             )
         session = self.create()
         try:

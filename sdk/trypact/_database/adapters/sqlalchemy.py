@@ -69,7 +69,7 @@ class SqlAlchemyDatabase(SqlDatabase):
             engine = self._factory.engine
         super().__init__(engine.dialect, schemas_of(engine))
         if is_autocommit(engine):
-            raise ValueError(f"engine: {AUTOCOMMIT}; allowed: one without AUTOCOMMIT")
+            raise ValueError(f"engine {AUTOCOMMIT}; use an engine without AUTOCOMMIT")
         self._connect = EngineConnections(engine).connect
         if not driver_of(engine.dialect).watches_statements:
             # Only if they are needed, because listeners slow down every statement.
@@ -109,7 +109,7 @@ class SqlAlchemyDatabase(SqlDatabase):
             driver: Any = connection.connection.driver_connection
             if is_in_transaction(driver):
                 # Leaving it would roll back a setting such as the search_path.
-                raise ParticipantError("a listener of the pool has begun a transaction")
+                raise ParticipantError("a pool event listener has begun a transaction")
             if self.dialect.driver != "psycopg" or self.dialect.is_async:
                 connection.execution_options(isolation_level="AUTOCOMMIT")
                 yield SqlAlchemyTransaction(connection)

@@ -19,6 +19,6 @@ def backend_of(dialect: str) -> Backend:
     """Return the backend for the name of a dialect of SQLAlchemy. Raises ValueError."""
     if dialect not in _BACKENDS:
         raise ValueError(
-            f"{dialect}: unsupported database; allowed: SQLite, PostgreSQL, MySQL, MariaDB"
+            f"the database must be SQLite, PostgreSQL, MySQL or MariaDB, got {dialect}"
         )
     return _BACKENDS[dialect]

@@ -49,12 +49,13 @@ class MySql(Backend):
         settings = dict(send(_SETTINGS).rows)
         if "STRICT_" not in settings["sql_mode"]:
             warn(
-                "the sql_mode is not strict, so the database cuts an amount that does not fit its "
-                "column, and a Cancel returns another amount; add STRICT_TRANS_TABLES to it"
+                "the sql_mode is not strict, so the database truncates an amount that does not fit "
+                "its column, and a Cancel returns a different amount; add STRICT_TRANS_TABLES to "
+                "it"
             )
         if settings.get("wsrep_on") == "ON" and not int(settings["wsrep_sync_wait"]) & 1:
             warn(
-                "this node of Galera can return outdated rows; set wsrep_sync_wait = 1 unless all "
+                "this Galera node can return stale rows; set wsrep_sync_wait = 1 unless all "
                 "instances use the same node"
             )
         return 0

@@ -161,7 +161,7 @@ def adapt_checkout(dialect: Dialect, record: ConnectionPoolEntry, backend_pid: i
         and driver.get_server_pid() != backend_pid
     ):
         _pooled.add(dialect)
-        raise DisconnectionError("a connection to a pooler needs other settings of asyncpg")
+        raise DisconnectionError("a connection to a pooler needs different asyncpg settings")
 
 
 def _set_asyncpg_options(

@@ -93,7 +93,7 @@ def _error(error: BaseException, call: IncomingCall, actions: Actions) -> transa
         case HandlerNotFound():
             return error_answer(transaction_pb2.FAILURE_NO_HANDLER, str(error))
         case Rehearsed():
-            rehearsed = f"{subject}: the call is a rehearsal, and fails on purpose"
+            rehearsed = f"{subject}: the call is a rehearsal and fails on purpose"
             return error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, rehearsed)
         case TryTooLate():
             return error_answer(transaction_pb2.FAILURE_TRY_TOO_LATE, f"{subject}: {error}")

@@ -54,18 +54,23 @@ class Databases:
         self.are_named = isinstance(fence, Mapping)
         if not (callable(choose) if self.are_named else choose is None):
             raise TypeError(
-                f"database: is {choose!r}; allowed: a function from a call to a name if `fence` "
-                "is a mapping from names to fences, and otherwise None"
+                "database must be a function that maps a call to a database name if `fence` is a "
+                f"mapping from names to fences, and None otherwise, got {choose!r}"
             )
         self.fences = fence if isinstance(fence, Mapping) else {"": fence}
         if not self.fences:
-            raise ValueError("fence: is empty; allowed: at least one, and more can be added later")
+            raise ValueError(
+                "fence must not be an empty mapping; pass at least one fence (you can add more "
+                "later)"
+            )
         self.first = next(iter(self.fences.values()))
         for name, each in self.fences.items():
             if problem := self._problem(name, each):
                 raise TypeError(problem)
         if is_async_def(choose) and not self.first.is_async:
-            raise TypeError("database: is async, but the fences are not; allowed: a plain function")
+            raise TypeError(
+                "database must be a plain function, not async, because the fences are not async"
+            )
         self._choose: Choose = choose or (lambda call: None)
         if choose and self.first.is_async:
             from trypact._database.adapters.asynchronous import in_greenlet
@@ -79,13 +84,13 @@ class Databases:
     def _problem(self, name: object, fence: object) -> str:
         if not isinstance(fence, Fence):
             return (
-                f"fence: is a {type(fence).__name__}; allowed: a fence, for example "
-                "trypact.fence.SqlAlchemyFence(engine)"
+                "fence must be a Fence, such as trypact.fence.SqlAlchemyFence(engine), got a "
+                f"{type(fence).__name__}"
             )
         if self.are_named and not (isinstance(name, str) and is_database_name(name)):
-            return f"fence: has the key {name!r}; allowed: a string of {DATABASE_NAMES}"
+            return f"each key of fence must be a string of {DATABASE_NAMES}, got {name!r}"
         if len({(type(each), each.dialect, each.is_async) for each in (fence, self.first)}) > 1:
-            return f"fence: {name!r} differs from the first; allowed: one class and SQL dialect"
+            return f"the fence {name!r} must have the same class and SQL dialect as the first fence"
         return ""
 
     def threads(self, usual: int) -> int:

@@ -61,8 +61,8 @@ _IDENTITY_TIMEOUT_S = 2
 _COLUMNS_TIMEOUT_S = 2
 _HEALTH_TIMEOUT_S = 2
 _BLOCKED = (
-    "all {} workers still run calls whose timeouts have passed, because their connections to the "
-    "database are silent, or their handlers hang"
+    "all {} workers are still running calls that have timed out, because their database "
+    "connections are unresponsive or their handlers hang"
 )
 
 
@@ -203,7 +203,7 @@ class FenceService:
         name = self._runner.actions.participant
         if wanted == name:
             return None
-        why = f"this process serves {name}, and not {wanted}"
+        why = f"this process serves {name}, not {wanted}"
         self._outage_log.warn(f"{name}: {method} failed", why)
         return _error(why)
 

@@ -473,7 +473,7 @@ class Scheduler:
         self._stalled.update(each for each in running if now - each.progressed_at >= STALL_S)
         for waiting in self._branches.values():
             for queued in _remove_late(waiting, now):
-                _notify(queued, RetryLater(0.0, "an earlier call of this branch still runs"))
+                _notify(queued, RetryLater(0.0, "an earlier call of this branch is still running"))
         for key, queue in list(self._queues.items()):
             if not (queue.calls or queue.running or queue.delay):
                 del self._queues[key]
@@ -505,4 +505,4 @@ def _notify(queued: _QueuedCall, result: Answer | BaseException) -> None:
     try:
         queued.on_result(result)
     except Exception:  # the other calls of the batch still need their answers
-        logger.exception("the answer to a call of %s was not sent", queued.call.xid)
+        logger.exception("the response to a call of %s was not sent", queued.call.xid)

@@ -26,8 +26,8 @@ class Addresses:
         require_target(advertise, "advertise")
         if len(self.candidates) > 1:
             raise InvalidRequest(
-                f"advertise: is {advertise!r}, but each process has another port of {listen}; "
-                "allowed: a host without a port"
+                "advertise must be a host without a port, because each process listens on a "
+                f"different port of {listen}, got {advertise!r}"
             )
 
     def endpoint(self, bound: str) -> str:
@@ -59,5 +59,5 @@ def _candidates(listen: str) -> list[str]:
     for port in (first, last):
         require_target(f"{host}:{port}", "listen")
     if int(first) > int(last):
-        raise InvalidRequest(f"listen: is {listen!r}; allowed: the lower port first")
+        raise InvalidRequest(f"listen must have the lower port of its range first, got {listen!r}")
     return [f"{host}:{port}" for port in range(int(first), int(last) + 1)]

@@ -77,8 +77,8 @@ def certificate_of_environment(participant: str) -> ServerCertificate | None:
     except (OSError, ValueError) as error:
         names = " and ".join(_VARIABLES)
         raise InvalidRequest(
-            f"{names}: {participant} cannot use them: {error}; allowed: PEM files that belong "
-            "together"
+            f"{participant} cannot use {names}: {error}; use a matching certificate and key in PEM "
+            "format"
         ) from error
 
 

@@ -210,8 +210,9 @@ class ParticipantServer:
     async def start(self) -> None:
         """Listen, serve and register.
 
-        Raises EndpointTaken, and ParticipantError for a statement that does not fit its columns
-        or a package that TLS needs.
+        Raises:
+            EndpointTaken: the server cannot listen on its address.
+            ParticipantError: a statement does not fit its columns, or TLS needs a missing package.
         """
         is_redirected = self._coordinator is not None and current_redirection() is not None
         await self._fence_service.check_database()
@@ -308,9 +309,9 @@ class ParticipantServer:
                 failure = error
         reason = getattr(failure, "strerror", None) or str(failure)
         raise EndpointTaken(
-            f"{self._name} cannot listen on {addresses.listen}: {reason}; allowed: an "
-            "unused address of this machine, or a range such as HOST:7100-7115 with a port for "
-            "each participant of each process, and twice as many during a reload"
+            f"{self._name} cannot listen on {addresses.listen}: {reason}; use a free address of "
+            "this machine, or a range such as HOST:7100-7115 with one port per participant and "
+            "process, and twice as many during a reload"
         ) from failure
 
     def _bind(self, server: grpc.aio.Server, address: str, certificate: _Certificate | None) -> str:

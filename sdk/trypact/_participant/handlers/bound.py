@@ -204,6 +204,6 @@ def _encode(call: Call[object], result: object, incoming: IncomingCall) -> bytes
         )
     except PayloadError as error:
         raise ParticipantError(
-            f"the handler of {subject} returned an invalid result: {error}; fix the handler, since "
-            "a retry returns the same"
+            f"the handler of {subject} returned an invalid result: {error}; fix the handler, "
+            "because a retry would return the same result"
         ) from error

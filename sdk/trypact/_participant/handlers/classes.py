@@ -130,25 +130,25 @@ def find_handlers(
         return {Operation.DELIVER: target}
     if not compensation and getattr(target, "cancel", None) is not None:
         raise TypeError(
-            f"{action}: has a cancel, which would never be called; allowed: no cancel, or no "
+            f"{action} has a cancel that would never be called; remove either cancel or "
             "compensation=False"
         )
     names = METHODS[kind] if compensation else {Operation.TRY: "try_"}
-    allowed = f"allowed: a class with {', '.join(names.values())}"
-    without_cancel = ", or compensation=False" if kind is Kind.SAGA else ""
+    remedy = f"use a class with {', '.join(names.values())}"
+    without_cancel = ", or pass compensation=False" if kind is Kind.SAGA else ""
     if inspect.isroutine(target) or is_statement(target):
         if not compensation:
             return {Operation.TRY: target}
         raise TypeError(
-            f"{action}: is a single handler, but a {kind} action has several operations; "
-            f"{allowed}{without_cancel}"
+            f"{action} has a single handler, but a {kind} action has several operations; "
+            f"{remedy}{without_cancel}"
         )
     instance = _instantiate(action, target) if isinstance(target, type) else target
     missing = [name for name in names.values() if getattr(instance, name, None) is None]
     if missing:
         raise TypeError(
             f"{action}: {type(instance).__name__} has no {', '.join(missing)}; "
-            f"{allowed}{without_cancel if missing == ['cancel'] else ''}"
+            f"{remedy}{without_cancel if missing == ['cancel'] else ''}"
         )
     _warn_of_misspelt_overrides(action, type(instance), names.values())
     return {operation: getattr(instance, name) for operation, name in names.items()}
@@ -159,8 +159,8 @@ def _instantiate(action: str, handlers: type) -> object:
         inspect.signature(handlers).bind()
     except TypeError:
         raise TypeError(
-            f"{action}: {handlers.__name__} takes {inspect.signature(handlers)}; allowed: a class "
-            f"without arguments, or an instance, as in handler={handlers.__name__}(...)"
+            f"{action}: {handlers.__name__} takes {inspect.signature(handlers)}; use a class "
+            f"without arguments, or pass an instance, as in handler={handlers.__name__}(...)"
         ) from None
     return handlers()
 

@@ -45,7 +45,7 @@ def _call_batch_handler(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
     if not isinstance(results, Sequence) or len(results) != len(calls):
         returned = len(results) if isinstance(results, Sequence) else type(results).__name__
         raise ParticipantError(
-            f"{subject} returned {returned} for {len(calls)} calls; allowed: a list with one item "
+            f"{subject} returned {returned} for {len(calls)} calls; return a list with one item "
             "for each call, or None"
         )
     if any(call is not job.call for call, job in zip(calls, jobs, strict=True)):

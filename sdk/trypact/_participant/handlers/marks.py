@@ -32,13 +32,16 @@ def batch_handler(handler: MarkedT) -> MarkedT:
     all its writes are rolled back, and it runs again with only the accepted calls. If it raises, or
     refuses a call in that rerun, it runs again for each call individually.
 
-    Raises TypeError for an object that cannot be marked.
+    Raises:
+        TypeError: the object cannot be marked; decorate the function itself.
     """
     try:
         setattr(handler, _BATCH_MARK, True)
     except AttributeError:
         name = type(handler).__name__
-        raise TypeError(f"a {name} cannot be marked; allowed: the function itself") from None
+        raise TypeError(
+            f"a {name} cannot be marked; apply the decorator to the function itself"
+        ) from None
     return handler
 
 

@@ -87,7 +87,7 @@ class RunningHandlers:
             return
         self._lock_waits[name] = now, 0
         logger.warning(
-            "%s did not get a lock that another local transaction holds, and runs again%s%s",
+            "%s did not get a lock that another local transaction holds, and is retried%s%s",
             f"{name} of {call.xid}" if call.xid else f"a batch with {name}",
             f" ({waits} more such waits since the last message)" if waits else "",
             advice and f"; {advice}",
@@ -111,7 +111,7 @@ class RunningHandlers:
             if (name := _name(run.call)) not in logged:
                 logged.add(name)
                 logger.warning(
-                    "%s of %s still runs after %.1f s, longer than the call's timeout, and "
+                    "%s of %s is still running after %.1f s, longer than the call's timeout, and "
                     "occupies a worker%s",
                     name,
                     run.call.xid,

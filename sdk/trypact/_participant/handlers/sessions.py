@@ -90,8 +90,8 @@ def _annotated_handle(
     if not issubclass(annotated, session_types[asynchronous]):
         form = "an `async def`" if asynchronous else "a plain function"
         raise TypeError(
-            f"{subject}: {handler_name(function)} is {form} and takes a {annotated.__name__}; "
-            f"allowed: {session_types[asynchronous].__name__}"
+            f"{subject}: {handler_name(function)} is {form}, so it must take "
+            f"{session_types[asynchronous].__name__} instead of {annotated.__name__}"
         )
     return False, annotated
 
@@ -114,7 +114,7 @@ def _open_session(session_type: type | None, connection: object) -> object:
     if session_type and not isinstance(session, session_type):
         raise TypeError(
             f"the handler takes a {session_type.__name__}, but its fence passes a "
-            f"{type(session or connection).__name__}; allowed: SqlAlchemyFence or "
-            "AsyncSqlAlchemyFence with an engine, or with a sessionmaker whose `class_` is that one"
+            f"{type(session or connection).__name__}; use SqlAlchemyFence or AsyncSqlAlchemyFence "
+            "with an engine, or with a sessionmaker whose `class_` is the handler's session class"
         )
     return session

@@ -43,8 +43,8 @@ def require_sql(action: str, fence: Fence, form: str = "a statement") -> None:
     """Raise TypeError for a fence that runs no statements, counters or batch handlers."""
     if not fence.dialect:
         raise TypeError(
-            f"{action}: {type(fence).__name__} cannot run {form}; allowed: a function of one "
-            "call, or a fence in a SQL database"
+            f"{action}: {type(fence).__name__} cannot run {form}; use a plain handler, or a fence "
+            "in a SQL database"
         )
 
 
@@ -59,22 +59,22 @@ def require_handler(action: str, handler: object, fence: Fence) -> None:
     name = handler_name(handler)
     argument = "calls" if is_batch_handler(handler) else "call"
     form = "an `async def`" if async_fence else "a plain function"
-    allowed = f"allowed: {form} of ({argument}, connection)"
+    remedy = f"use {form} that takes ({argument}, connection)"
     if not callable(handler) or isinstance(handler, type):
-        raise TypeError(f"{action}: {name} is not a function; {allowed}")
+        raise TypeError(f"{action}: {name} is not a function; {remedy}")
     fence_name = type(fence).__name__
     forms = _forms(handler)
     if any(map(inspect.isasyncgenfunction, forms)) or (is_async_def(handler) and not async_fence):
         raise TypeError(
-            f"{action}: {name} is async, but {fence_name} runs handlers on threads; {allowed}, or "
+            f"{action}: {name} is async, but {fence_name} runs handlers on threads; {remedy}, or "
             "an async fence"
         )
     if any(map(inspect.isgeneratorfunction, forms)):
-        raise TypeError(f"{action}: {name} is a generator, whose body would not run; {allowed}")
+        raise TypeError(f"{action}: {name} is a generator, whose body would not run; {remedy}")
     if async_fence and not is_or_wraps_async_def(handler):
         raise TypeError(
-            f"{action}: {name} is not async, but {fence_name} awaits handlers; {allowed}, or a "
-            "fence that is not async"
+            f"{action}: {name} is not async, but {fence_name} awaits handlers; {remedy}, or a sync "
+            "fence"
         )
     try:
         signature = inspect.signature(handler)
@@ -83,9 +83,9 @@ def require_handler(action: str, handler: object, fence: Fence) -> None:
     try:
         signature.bind(None, None)
     except TypeError:
-        raise TypeError(f"{action}: {name} takes {signature}; {allowed}") from None
+        raise TypeError(f"{action}: {name} takes {signature}; {remedy}") from None
     if list(signature.parameters)[1:2] == [argument]:
-        logger.warning("%s: %s names its second argument %r; %s", action, name, argument, allowed)
+        logger.warning("%s: %s names its second argument %r; %s", action, name, argument, remedy)
 
 
 def _forms(handler: object) -> tuple[object, object]:
@@ -111,8 +111,8 @@ def request_type(action: str, declared: object, handlers: Sequence[Callable[...,
     for name in names[1:]:
         if _bare(found[name]) != _bare(found[names[0]]):
             raise TypeError(
-                f"{action}: {names[0]} takes {_shown(found[names[0]])}, and {name} takes "
-                f"{_shown(found[name])}; allowed: `Call[...]` of the same type in all handlers"
+                f"{action}: {names[0]} takes {_shown(found[names[0]])}, but {name} takes "
+                f"{_shown(found[name])}; use the same `Call[...]` type in all handlers"
             )
     return found[names[0]] if names else Any
 
@@ -126,7 +126,8 @@ def _annotated(action: str, handler: Callable[..., object], *, required: bool) -
             return None
         raise TypeError(
             f"{action}: {handler_name(handler)} takes a {annotation_of(handler, 0)}, but {error}; "
-            "allowed: a class of the handler's module, or the decorator's argument request=..."
+            "make the class available in the handler's module, or pass request=... to the "
+            "decorator"
         ) from None
     if annotation is None:
         return None
@@ -137,10 +138,10 @@ def _annotated(action: str, handler: Callable[..., object], *, required: bool) -
         (annotation, *_) = get_args(annotation) or (Any,)
         fits = fits and _may_be(annotation, Call)
     if not fits:
-        allowed = "calls: Sequence[Call[...]]" if is_batch_handler(handler) else "call: Call[...]"
+        expected = "calls: Sequence[Call[...]]" if is_batch_handler(handler) else "call: Call[...]"
         raise TypeError(
-            f"{action}: the first argument of {handler_name(handler)} is a {_shown(whole)}; "
-            f"allowed: {allowed}"
+            f"{action}: the first argument of {handler_name(handler)} must be `{expected}`, got a "
+            f"{_shown(whole)}"
         )
     if get_origin(annotation) is not Call:
         return None

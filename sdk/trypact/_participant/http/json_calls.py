@@ -81,7 +81,7 @@ class NotACall(Exception):
 def check_head(method: str, headers: Mapping[str, str]) -> None:
     """Raise NotACall for a request whose body need not be read."""
     if method != "POST":
-        raise NotACall(405, "this URL accepts only signed calls of trypact, by POST", allow="POST")
+        raise NotACall(405, "this URL accepts only signed POST requests from trypact", allow="POST")
     if headers.get("content-type", "").partition(";")[0].strip().lower() != _JSON:
         raise NotACall(415, f"the content type is not {_JSON}")
     # `int` would fail on thousands of digits.
@@ -142,7 +142,7 @@ def _field(
     value = json.loads(members.get(name, "null"))
     value = default if value in (None, "") else value
     if not isinstance(value, wanted):
-        raise ValueError(f"{name} is missing or has another type")
+        raise ValueError(f"{name} is missing or has the wrong type")
     return value
 
 

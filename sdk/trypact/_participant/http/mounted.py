@@ -361,6 +361,6 @@ def _reject_gevent() -> None:
     """
     if are_threads_greenlets():
         raise InvalidRequest(
-            "gevent has patched this process, but a participant's route needs threads; allowed: "
-            "other workers, such as gunicorn's sync or gthread, or `run` in a separate process"
+            "gevent has patched this process, but a participant's route needs threads; use another "
+            "worker class, such as gunicorn's sync or gthread, or call `run` in a separate process"
         )

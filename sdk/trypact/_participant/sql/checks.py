@@ -25,9 +25,9 @@ from trypact._participant.sql.problems import Problem
 
 _IDS = ("xid", "branch_id")
 _LAX_MODE = Problem(
-    "the session's sql_mode is not strict, so the database would cut a value that does not fit its "
-    "column",
-    "STRICT_TRANS_TABLES in the sql_mode of the server, or of the connections, as with "
+    "the session's sql_mode is not strict, so the database would truncate a value that does not "
+    "fit its column",
+    "add STRICT_TRANS_TABLES to the sql_mode of the server, or of the connections, as with "
     "?sql_mode=STRICT_TRANS_TABLES in the URL",
 )
 _ENGINES_WITHOUT_ROLLBACK = ("myisam", "mrg_myisam", "aria", "memory", "csv", "archive")
@@ -43,7 +43,7 @@ def table_problem(table: TableName, catalog: Catalog) -> Problem | None:
     if definition and definition.engine.lower() in _ENGINES_WITHOUT_ROLLBACK:
         return Problem(
             f"the table {table} uses {definition.engine}, which cannot roll back",
-            f"InnoDB, after ALTER TABLE {table} ENGINE=InnoDB",
+            f"convert it to InnoDB with ALTER TABLE {table} ENGINE=InnoDB",
         )
     return None
 
@@ -62,8 +62,8 @@ def inexact_ids(statement: ParsedStatement, catalog: Catalog) -> dict[str, Probl
         name: Problem(
             f"the column {table.name}.{column.name} ignores case, so :{name} would also find the "
             "rows of another id",
-            "ids in lower case, or a column that compares exactly"
-            + (column.exact_case_sql and f", after {column.exact_case_sql}"),
+            "use lower-case ids, or make the column case-sensitive"
+            + (column.exact_case_sql and f" with {column.exact_case_sql}"),
         )
         for name, (table, column) in _columns_of_ids(statement, catalog)
         if column.ignores_case
@@ -128,7 +128,7 @@ class _Amounts:
         if column.has_inexact_sums and adds_up and fractions and places > 0:
             return Problem(
                 f"{subject}, in which sums with :{fractions[0]} are not exact",
-                f"a DECIMAL column with {self._places[fractions[0]]} places",
+                f"use a DECIMAL column with {self._places[fractions[0]]} places",
             )
         # A quotient that is only stored, such as an average, is meant to be rounded.
         is_amount = adds_up or (fractions and math.isfinite(places))
@@ -138,12 +138,12 @@ class _Amounts:
         if self._places.get(widest) == places:
             return Problem(
                 f"{subject}, and would round :{widest}, which declares {places} decimal places",
-                f"{column.scale} places, or a column with {places}",
+                f"declare {column.scale} places, or use a column with {places}",
             )
         return Problem(
             f"{subject}, and would round its computed value, perhaps differently in a Try and its "
             "Cancel",
-            f"ROUND(..., {column.scale}) around the product or the quotient",
+            f"put ROUND(..., {column.scale}) around the product or the quotient",
         )
 
     def _adds_to(self, column: tuple[TableName, Column], value: Expression) -> bool:

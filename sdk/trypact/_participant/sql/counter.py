@@ -70,27 +70,27 @@ class Counter:
         takes = meaning is not Meaning.ADD
         too_late = f"a {kind} arrives after the decision, when a counter can no longer refuse"
         if takes and kind in (Kind.MESSAGE, Kind.NOTICE):
-            return Problem(f"{too_late} to take an amount", "a tcc or saga action")
+            return Problem(f"{too_late} to take an amount", "use a tcc or saga action")
         if takes and not compensation:
             return Problem(
                 "without a compensation, a cancelled transaction would keep the amount",
-                "no compensation=False, or a statement if you intend that",
+                "remove compensation=False, or use a statement if you intend that",
             )
         if kind is Kind.SAGA and meaning is Meaning.FREE:
             return Problem(
                 "a saga step has no Confirm, so the amount would stay reserved",
-                "a tcc action, or `column` instead of `free` and `reserved`",
+                "use a tcc action, or `column` instead of `free` and `reserved`",
             )
         if kind is Kind.SAGA and not takes:
             return Problem(
                 "a saga step would add the amount before the decision, so it could be spent before "
                 "its Cancel",
-                "a tcc action, or a message, which can follow saga steps",
+                "use a tcc action, or a message, which can follow saga steps",
             )
         if kind is Kind.NOTICE:
-            return Problem("a notice can be given up, which would lose the amount", "a message")
+            return Problem("a notice can be given up, which would lose the amount", "use a message")
         if kind is Kind.MESSAGE and self.declared.where:
-            return Problem(f"{too_late} a row", "a tcc action, or a counter without `where`")
+            return Problem(f"{too_late} a row", "use a tcc action, or a counter without `where`")
         return None
 
 
@@ -159,7 +159,9 @@ class CounterAction:
                 return self._recorded_execution(call, effect, connection)
             if self._declared.meaning is Meaning.TOTAL and self._kind is Kind.TCC:
                 # The Try had another handler, which may or may not have decreased the column.
-                raise _wait(call, "its Try has left no record, so it was no counter with `total`")
+                raise _wait(
+                    call, "its Try left no record, so it did not run as a counter with `total`"
+                )
         elif call.is_replay:
             # The Try has passed `where` before, and the restore may have reset these columns too.
             counter = self._counter_of(self._declared.record)
@@ -174,7 +176,7 @@ class CounterAction:
             return Execution(plan, call, ())
         lines = lines_of(self._declared, call.request)
         if checksum and _checksum(lines) != checksum:
-            raise _wait(call, "the request now gives other keys or amounts than in its Try")
+            raise _wait(call, "the request now gives different keys or amounts than in its Try")
         return plan.execution(call, lines, connection)
 
     def has_lines(self, operation: Operation) -> bool:

@@ -86,23 +86,26 @@ def _missing_field(
 ) -> Problem | None:
     each = declared.each
     if each and each not in fields:
-        return Problem(f"each: {each} is no list of the request", "such a list")
+        return Problem(
+            f"each={each!r} does not name a list in the request",
+            "set `each` to the name of a list field",
+        )
     of_element = attribute_types(fields[each]) if each else {}
     for name in (*declared.key.values(), declared.amount):
         if name not in fields:
-            of_list = "or `each` for a field of a list's elements"
+            of_list = "or set `each` if it is a field of a list's elements"
             return Problem(
                 f"the request has no field {name}",
-                f"request= with a dataclass or a model that has this field, {of_list}",
-                f"this field in `request`, {of_list}",
+                f"pass request= with a dataclass or a model that has this field, {of_list}",
+                f"add this field to `request`, {of_list}",
             )
         if allows_null(fields[name]):
-            return Problem(f"the field {name} is optional", "a required field")
+            return Problem(f"the field {name} is optional", "make it required")
         if name in of_element and name in attribute_types(request):
             return Problem(
                 f"both the request and the elements of {each} have the field {name}, so the "
                 "counter could change the wrong row",
-                "a name that only one of them has",
+                "rename one of the two fields",
             )
     return None
 
@@ -110,17 +113,17 @@ def _missing_field(
 def _invalid_type(declared: CounterDeclaration, fields: Mapping[str, Annotation]) -> Problem | None:
     for name in declared.key.values():
         if not all(map(key_type, _classes(fields[name]))):
-            allowed = "an integer, a string, a UUID, a date or a datetime"
-            return Problem(f"the field {name} cannot be a key", allowed)
+            remedy = "use an integer, a string, a UUID, a date or a datetime"
+            return Problem(f"the field {name} cannot be a key", remedy)
     # The integers of protobuf have the type `str | int`.
     numbers = [one for one in alternatives(fields[declared.amount]) if one[0] is not str]
     is_exact = (each is int or (each is Decimal and n is not None) for each, n in numbers)
     if not (numbers and all(is_exact)):
-        allowed = "an integer, or a decimal with the places of its column, as in"
+        remedy = "use an integer, or a decimal with the places of its column, as in"
         return Problem(
-            f"the amount {declared.amount} is no exact number with known places",
-            f"{allowed} `Annotated[Decimal, trypact.Places(2)]`",
-            f'{allowed} "decimal(2)"',
+            f"the amount {declared.amount} is not an exact number with known decimal places",
+            f"{remedy} `Annotated[Decimal, trypact.Places(2)]`",
+            f'{remedy} "decimal(2)"',
         )
     return None
 
@@ -241,8 +244,8 @@ class CounterColumns:
         rules = catalog.rules[declared.table_name]
         for name in sql.written:
             if name.lower() in rules.denied:
-                allowed = f"GRANT SELECT, UPDATE ON {declared.table} for that user"
-                self._reject_column(name, "cannot be updated by the fence's user", allowed)
+                remedy = f"run GRANT SELECT, UPDATE ON {declared.table} for that user"
+                self._reject_column(name, "cannot be updated by the fence's user", remedy)
         guarded = rules.guarded.union(self._table.key_order)
         self.are_guarded = any(name.lower() in guarded for name in sql.written)
 
@@ -252,7 +255,7 @@ class CounterColumns:
             return
         has_offset = isinstance(value, datetime) and value.utcoffset()
         if has_offset and self.backend.drops_offsets(has_types=True):
-            raise ValueError("would lose its offset in SQLite; allowed: a time without an offset")
+            raise ValueError("would lose its offset in SQLite; use a time without an offset")
         if why := self._key_values.problem(name, value, connection, is_returned=False):
             raise ValueError(why)
 
@@ -263,13 +266,12 @@ class CounterColumns:
     def _safe_table(self, catalog: Catalog) -> TableDefinition:
         name = self._declared.table_name
         if problem := table_problem(name, catalog):
-            self._reject(problem.reason, problem.allowed)
+            self._reject(problem.reason, problem.remedy)
         table = catalog.tables[name]
         if table is None:
             self._reject(
                 f"the table {name} does not exist",
-                "a table that the fence's user can read, in the exact case of its name and without "
-                "quotes",
+                "name a table that the fence's user can read, in its exact case and without quotes",
             )
         return table
 
@@ -277,7 +279,7 @@ class CounterColumns:
         column = self._table.columns.get(name.lower())
         if column is None or (self._dialect == "postgresql" and column.name != name):
             names = ", ".join(each.name for each in self._table.columns.values())
-            self._reject_column(name, "does not exist", names)
+            self._reject_column(name, "does not exist", f"the table's columns are {names}")
         return column
 
     def _key_column(self, name: str, fields: RequestFields) -> KeyColumn:
@@ -288,7 +290,7 @@ class CounterColumns:
             self._reject_column(
                 name,
                 f"is {key.column.type}, but the field {field} is {_KEY_TYPES[types[0]]}",
-                f"a field that is {_KEY_TYPES[key.types[0]]}",
+                f"use a field that is {_KEY_TYPES[key.types[0]]}",
             )
         return key
 
@@ -302,29 +304,29 @@ class CounterColumns:
         self._reject(
             f"the key {self._declared.table} ({listed}) is not unique, so a call could change "
             "several rows",
-            f"{alternative}, or a unique index on ({listed})",
+            f"use {alternative}, or create a unique index on ({listed})",
         )
 
     def _counter(self, name: str) -> Column:
         """Return a column that keeps sums of the amount exactly."""
         column = self._column(name)
         amount = self._declared.amount
-        subject = f"is {column.type or 'without a type'}"
+        subject = f"is {column.type or 'untyped'}"
         if self._dialect == "sqlite" and (column.scale != 0 or self.places):
             self._reject_column(
                 name,
                 f"{subject}, and SQLite computes fractions with floats",
-                f"an INTEGER column and an integer as {amount}, such as cents",
+                f"use an INTEGER column and make {amount} an integer, such as cents",
             )
         is_unlimited = column.type == "numeric"
         if column.is_float or column.type == "money" or (column.scale is None and not is_unlimited):
-            allowed = "an integer or a DECIMAL column"
-            self._reject_column(name, f"{subject}, which is no exact number", allowed)
+            remedy = "use an integer or a DECIMAL column"
+            self._reject_column(name, f"{subject}, which is not an exact numeric type", remedy)
         if column.scale is not None and column.scale < self.places:
             self._reject_column(
                 name,
                 f"{subject}, and would round {amount}, which declares {self.places} decimal places",
-                f"{column.scale} places, or a column with {self.places}",
+                f"declare {column.scale} places, or use a column with {self.places}",
             )
         return column
 
@@ -339,24 +341,26 @@ class CounterColumns:
                 yield name, compared.bound(as_flag(value) if value in (0, 1) else value)
             except ValueError as error:
                 why = f"is {compared.column.type}, but its value in `where` {error}"
-                self._reject_column(name, why, "a value of the column's type")
+                self._reject_column(name, why, "use a value of the column's type")
 
     def _check_version(self) -> str:
         """Check the declared version, or return the column that may be an undeclared one."""
         declared = self._declared
         if declared.version and (column := self._column(declared.version)).scale != 0:
-            self._reject_column(column.name, f"is {column.type}", "an integer as the version")
+            self._reject_column(
+                column.name, f"is {column.type}", "use an integer column as the version"
+            )
         if declared.version is not None:
             return ""
         used = {name.lower() for name in (*self.key, *declared.counters, *declared.where)}
         named = (self._table.columns.get(name) for name in _VERSION_NAMES if name not in used)
         return next((column.name for column in named if column and column.scale == 0), "")
 
-    def _reject_column(self, name: str, reason: str, allowed: str) -> NoReturn:
-        self._reject(f"the column {self._declared.table}.{name} {reason}", allowed)
+    def _reject_column(self, name: str, reason: str, remedy: str) -> NoReturn:
+        self._reject(f"the column {self._declared.table}.{name} {reason}", remedy)
 
-    def _reject(self, reason: str, allowed: str) -> NoReturn:
-        raise UnfitTable(Problem(reason, allowed).about(f"{self._action}:"))
+    def _reject(self, reason: str, remedy: str) -> NoReturn:
+        raise UnfitTable(Problem(reason, remedy).about(f"{self._action}:"))
 
 
 def _maximum(column: Column, dialect: str) -> Number:

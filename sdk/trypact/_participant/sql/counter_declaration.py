@@ -102,20 +102,20 @@ def taken_column(
     given = [(meaning, name) for meaning, name in arguments.items() if name is not None]
     if len(given) != 1:
         raise ValueError(
-            f"column, free, total: {len(given) or 'none'} of them are given; allowed: `column` for "
-            "a table without reservations, or either `free` or `total` together with `reserved`"
+            f"pass exactly one of column, free and total, got {len(given) or 'none'}; use `column` "
+            "for a table without reservations, or either `free` or `total` together with "
+            "`reserved`"
         )
     ((meaning, name),) = given
     if meaning is Meaning.TAKE and reserved is not None:
         raise ValueError(
-            f'column: does not state whether {name} includes {reserved}; allowed: total="{name}" '
-            f'if {name} minus {reserved} can be taken, or free="{name}" if all of {name} can be '
-            "taken"
+            f'column does not state whether {name} includes {reserved}; use total="{name}" if '
+            f'{name} minus {reserved} can be taken, or free="{name}" if all of {name} can be taken'
         )
     if meaning is not Meaning.TAKE and reserved is None:
         raise ValueError(
-            f"{meaning}: needs `reserved`; allowed: the column of the reservations in `reserved`, "
-            f'or column="{name}" for a table without reservations'
+            f"{meaning} needs `reserved`; name the reservations column in `reserved`, or use "
+            f'column="{name}" for a table without reservations'
         )
     return meaning, name
 
@@ -138,7 +138,7 @@ def declare_counter(
     columns = [key] if isinstance(key, str) or not isinstance(key, Sequence | Mapping) else [*key]
     fields = list(key.values()) if isinstance(key, Mapping) else columns
     if not columns:
-        raise ValueError("key: is empty; allowed: the columns of a unique key")
+        raise ValueError("key must not be empty; pass the columns of a unique key")
     where = _fixed_values({} if where is None else where)
     names: list[tuple[str, str | None]] = [("table", table), ("amount", amount)]
     names.append(("column" if reserved is None else meaning, column))
@@ -149,12 +149,14 @@ def declare_counter(
         names.append(("version", version))
     for argument, name in names:
         if not (isinstance(name, str) and name):
-            raise ValueError(f"{argument}: {name!r}; allowed: a name in a string")
+            raise ValueError(f"{argument} must be a non-empty string, got {name!r}")
     used = [name.lower() for name in (*columns, column, reserved, version, *where) if name]
     if repeated := [name for name in used if used.count(name) > 1]:
-        raise ValueError(f"the column {repeated[0]} is named twice; allowed: one role for a column")
+        raise ValueError(
+            f"the column {repeated[0]} is named twice; a column can have only one role"
+        )
     if amount in fields:
-        raise ValueError(f"amount: {amount} is also a field of the key; allowed: another field")
+        raise ValueError(f"the amount {amount} is also a field of the key; use another field")
     return CounterDeclaration(
         meaning,
         table,
@@ -173,12 +175,12 @@ def declare_counter(
 def _fixed_values(where: object) -> Where:
     if not isinstance(where, Mapping):
         raise ValueError(
-            f"where: {where!r}; allowed: columns with their values, such as {{'active': True}}"
+            f"where must map columns to their values, such as {{'active': True}}, got {where!r}"
         )
     values = {name: one.value if isinstance(one, Enum) else one for name, one in where.items()}
     for name, value in values.items():
         if not isinstance(value, int | str | None):
-            allowed = "a boolean, an integer, a string or"
-            reason = f"where: the value of {name} is invalid"
-            raise ValueError(Problem(reason, f"{allowed} None", f"{allowed} {{ null = true }}"))
+            remedy = "use a boolean, an integer, a string or"
+            reason = f"the value of {name} in `where` is invalid"
+            raise ValueError(Problem(reason, f"{remedy} None", f"{remedy} {{ null = true }}"))
     return values

@@ -159,7 +159,7 @@ class CounterPlan(Plan):
         places = self._columns.scale if self._operation in AFTER_TRY else self._columns.places
         amount = line.amount
         if isinstance(amount, Decimal) and decimal_places(amount) > places:
-            why = f"{name} would be rounded; allowed: {places} places"
+            why = f"{name} would be rounded; use at most {places} decimal places"
             raise invalid_payload(self._declared.each, line.element, why)
         if amount < 0:
             raise Refuse(f"{INVALID_AMOUNT}{self._label(line.element, key)}: {name} is negative")
@@ -190,7 +190,7 @@ class CounterPlan(Plan):
         if result.changed < 1:
             return self._refusal_for_row(run, connection)
         # A migration has removed the unique key, or another table inherits from this one.
-        why = f"{result.changed} rows have {self._key_of(run)}; allowed: a unique key"
+        why = f"{result.changed} rows have {self._key_of(run)}; the key must be unique"
         return Refuse(f"{call.action} {call.operation}: {why}", failed=True)
 
     def refusal_for_error(

@@ -21,11 +21,9 @@ class NotUnderstood(ValueError):
     """A part of a statement could not be read in the dialect of a database."""
 
     def __init__(self, part: str) -> None:
-        reason = f"sql: {part} was not understood, so the statement cannot be checked"
-        allowed = (
-            "simpler SQL in the dialect of the database, quotes around a name that is a keyword"
-        )
-        super().__init__(Problem(reason, f"{allowed}, or a plain handler", allowed))
+        reason = f"the SQL cannot be checked, because {part} was not understood"
+        remedy = "use simpler SQL in the database's dialect, or quote any name that is a keyword"
+        super().__init__(Problem(reason, f"{remedy}, or use a plain handler", remedy))
 
 
 class TableName(NamedTuple):

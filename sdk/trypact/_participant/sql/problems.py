@@ -18,16 +18,17 @@ class Problem:
     """A mistake in a declaration, and its remedy. It is the only argument of its exception."""
 
     reason: str
-    allowed: str
+    # An instruction, such as "use an integer".
+    remedy: str
     # The remedy in the notation of a participant's file, if that differs from Python's.
-    allowed_in_file: str = ""
+    remedy_in_file: str = ""
     # The words before the reason, which name the action. A file names its key instead.
     subject: str = ""
     # The operation whose statement has the mistake.
     operation: Operation | None = None
 
     def __str__(self) -> str:
-        return f"{self.subject} {self.reason}; allowed: {self.allowed}".lstrip()
+        return f"{self.subject} {self.reason}; {self.remedy}".lstrip()
 
     def about(self, subject: str, operation: Operation | None = None) -> "Problem":
         """Return the problem with the place at which it was found."""
@@ -71,5 +72,5 @@ def declared_reason(argument: str, refuse: str | tuple[str, str] | None) -> str 
     """Return the reason of a code, or of a code and a text. Raises ValueError."""
     reason = Refuse(*refuse).reason if isinstance(refuse, tuple) else refuse
     if reason is not None and not (isinstance(reason, str) and reason):
-        raise ValueError(f"{argument}: {reason!r}; allowed: a reason, such as 'out_of_stock'")
+        raise ValueError(f"{argument} must be a reason such as 'out_of_stock', got {reason!r}")
     return reason

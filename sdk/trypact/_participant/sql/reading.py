@@ -133,11 +133,11 @@ def _check_words(tokens: list[Token], sql: str) -> None:
     has_verb = words[:1] in (["INSERT"], ["UPDATE"], ["DELETE"])
     if not has_verb or ";" in words:
         why = "has several statements" if has_verb else "begins with another word"
-        raise ValueError(f"sql: {sql[:60]!r} {why}; allowed: one INSERT, UPDATE or DELETE")
+        raise ValueError(f"sql must be one INSERT, UPDATE or DELETE, but {sql[:60]!r} {why}")
     if words[:2] in (["INSERT", "IGNORE"], ["UPDATE", "IGNORE"]):
         raise ValueError(
-            "sql: IGNORE alters the values that do not fit their columns; allowed: the "
-            "statement without it, whose Try is refused for a duplicate key"
+            "sql must not use IGNORE, which alters values that do not fit their columns; without "
+            "it, a duplicate key refuses the Try"
         )
 
 
@@ -146,9 +146,7 @@ def _check_strings(tokens: list[Token], parameters: Collection[str]) -> None:
     for token in filter(_is_quoted, tokens):
         for name in re.findall(rf":{_PREFIX}(\w+)", token.text):
             if name in parameters:
-                raise ValueError(
-                    f"sql: has a parameter within quotes; allowed: :{name} without quotes"
-                )
+                raise ValueError(f"sql has a parameter inside quotes; write :{name} without quotes")
 
 
 def _prepare_for_mysql(tokens: list[Token], text: str) -> None:
@@ -262,7 +260,8 @@ class _Reader:
                 return Expression(Form.PARAMETER, node.name.removeprefix(_PREFIX))
             case exp.Placeholder():
                 raise ValueError(
-                    "sql: has ? or another placeholder; allowed: parameters such as :sku"
+                    "sql has ? or another unsupported placeholder; use named parameters such as "
+                    ":sku"
                 )
             case exp.Literal() if node.is_number:
                 return Expression(Form.NUMBER, node.name)

@@ -27,7 +27,7 @@ def statement(
     `price` of the Try's result. The row of RETURNING is the branch's result, as a JSON object.
 
     Args:
-        sql: a string of SQL with parameters such as `:sku`, or a statement of SQLAlchemy Core with
+        sql: a string of SQL with parameters such as `:sku`, or a SQLAlchemy Core statement with
             `bindparam("sku")`.
         refuse: the reason with which the call is refused if the statement changes too few rows, or
             if a Try violates a unique or check constraint, whose name is only logged. A refused
@@ -41,9 +41,13 @@ def statement(
         places: the decimal places of parameters that have no annotation, because they come from
             RETURNING, a `dict` or protobuf: `{"try_amount": 2}`.
 
-    Raises ValueError for anything but one INSERT, UPDATE or DELETE, for a parameter that already
-    has a value, for RETURNING with `each` or other `rows`, for MySQL's IGNORE, for `refuse` with
-    MySQL's ON DUPLICATE KEY UPDATE, and for SQL that sqlglot cannot read.
+    Returns:
+        A handler that takes the place of a method such as `try_`, or of a handler function.
+
+    Raises:
+        ValueError: `sql` is not one INSERT, UPDATE or DELETE, or sqlglot cannot parse it; a
+            parameter already has a value; RETURNING is combined with `each` or other `rows`; or the
+            statement has MySQL's IGNORE, or ON DUPLICATE KEY UPDATE together with `refuse`.
 
     >>> from dataclasses import dataclass
     >>> @dataclass

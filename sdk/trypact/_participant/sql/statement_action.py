@@ -165,9 +165,9 @@ class StatementAction:
             if declared.ignores_schemas:
                 raise TypeError(
                     f"{self._name}: its {parsed.verb} would ignore the engine's "
-                    "schema_translate_map, and change the table of another schema; allowed: a "
-                    "statement of SQLAlchemy Core on a `Table`, or an engine that selects the "
-                    "schema with its search_path instead"
+                    "schema_translate_map, and change the table of another schema; use a "
+                    "SQLAlchemy Core statement on a `Table`, or an engine that selects the schema "
+                    "with its search_path instead"
                 )
 
     def _plan(self, catalog: Catalog) -> _Plans:
@@ -219,7 +219,7 @@ class StatementAction:
             if isinstance(getattr(returned, name, None), bytes | bytearray):
                 raise Refuse(
                     f"invalid result of the Try: {name} has bytes, but :{TRY_PREFIX}{name} would "
-                    "be their text in JSON; allowed: a string, such as hex that the SQL decodes",
+                    "be their text in JSON; return a string, such as hex that the SQL decodes",
                     failed=True,
                 )
         plans = self._checked_plans(later, returned, connection)
@@ -270,8 +270,8 @@ def _check(
         if plan.table is None:
             raise ParticipantError(
                 f"{call.action} {operation}: the table {plan.parsed.tables[0]} does not exist, so "
-                "the statement cannot be checked; allowed: a table that the fence's user can see, "
-                "or a plain handler"
+                "the statement cannot be checked; use a table that the fence's user can see, or a "
+                "plain handler"
             )
         for name, problem in plan.inexact_ids.items():
             # Two ids in lower case differ in any collation.

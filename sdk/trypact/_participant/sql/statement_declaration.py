@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 OF_CALL = ("xid", "branch_id")
 # In a Confirm or Cancel, `:try_price` is the field `price` of the Try's result.
 TRY_PREFIX = "try_"
-_ALLOWED = "allowed: one INSERT, UPDATE or DELETE, as SQL text or a statement of SQLAlchemy Core"
+_SQL_RULE = "sql must be one INSERT, UPDATE or DELETE, as SQL text or a SQLAlchemy Core statement"
 
 Sql: TypeAlias = sa.Insert | sa.Update | sa.Delete | sa.TextClause
 Rows = int | tuple[int, int | None]
@@ -128,11 +128,13 @@ def parse(declared: StatementDeclaration, backend: Backend) -> ParsedStatement:
     parsed = read_statement(compiled.string, names, backend.dialect)
     if declared.refuse and parsed.updates_duplicates:
         raise ValueError(
-            "sql: ON DUPLICATE KEY UPDATE counts an existing row as changed, so it never "
-            "refuses; allowed: a plain INSERT, or a statement without `refuse`"
+            "ON DUPLICATE KEY UPDATE counts an existing row as changed, so it never refuses; use a "
+            "plain INSERT, or remove `refuse`"
         )
     if parsed.returned and not declared.is_one_row:
-        raise ValueError("sql: the result is one row; allowed: RETURNING without each or rows")
+        raise ValueError(
+            "RETURNING cannot be combined with each or rows, because the result is one row"
+        )
     return parsed
 
 
@@ -191,8 +193,10 @@ def _row_limits(rows: Rows | None) -> tuple[int, float]:
             return rows, rows
         case (int(least), int() | None as most) if least >= 0 and (most is None or most >= least):
             return least, math.inf if most is None else most
-    allowed = "a positive number, or limits such as"
-    raise ValueError(Problem(f"rows: {rows!r}", f"{allowed} (1, None)", f'{allowed} [1, "any"]'))
+    remedy = "use a positive number, or limits such as"
+    raise ValueError(
+        Problem(f"rows cannot be {rows!r}", f"{remedy} (1, None)", f'{remedy} [1, "any"]')
+    )
 
 
 def _executable(sql: str | Sql) -> Sql:
@@ -203,7 +207,7 @@ def _executable(sql: str | Sql) -> Sql:
         return sql.inline()
     if isinstance(sql, sa.Update | sa.Delete | sa.TextClause):
         return sql
-    raise ValueError(f"sql: is a {type(sql).__name__}; {_ALLOWED}")
+    raise ValueError(f"{_SQL_RULE}, got a {type(sql).__name__}")
 
 
 def _compiled_for(sql: Sql, backend: Backend) -> "SQLCompiler":
@@ -223,6 +227,6 @@ def _reject_defaults(sql: Sql) -> None:
     for each in iterate(sql):
         if isinstance(each, sa.BindParameter) and not (each.required or each.unique):
             raise ValueError(
-                f"sql: the parameter :{each.key} has a value, which a request could not change; "
-                "allowed: a parameter without one, or a literal"
+                f"the parameter :{each.key} already has a value, which a request could not change; "
+                "remove the value, or use a literal"
             )

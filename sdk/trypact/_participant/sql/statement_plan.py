@@ -131,8 +131,8 @@ class StatementPlan(Plan):
         if value is None and name in self._null_operands:
             source = "result of the Try" if parameter.is_of_result else "payload"
             raise Refuse(
-                f"invalid {source}: {name} is null, and so would be what the {self.parsed.verb} "
-                f"computes from it; allowed: a value, or COALESCE(:{name}, 0) in the statement",
+                f"invalid {source}: {name} is null, so the {self.parsed.verb} would compute NULL "
+                f"from it; pass a value, or use COALESCE(:{name}, 0) in the statement",
                 failed=True,
             )
         if isinstance(value, Enum) and is_text:
@@ -195,7 +195,7 @@ class StatementPlan(Plan):
         is_native = not parameter.is_decorated
         if isinstance(value, datetime) and value.utcoffset() and is_native:
             if backend.drops_offsets(has_types=self.declared.sql.is_dml):
-                return "would lose its offset in SQLite; allowed: a time without an offset"
+                return "would lose its offset in SQLite; use a time without an offset"
         elif isinstance(value, Decimal | float | str):
             field = name.removeprefix(TRY_PREFIX)
             source = result.get(field) if isinstance(result, dict) else result
@@ -206,8 +206,12 @@ class StatementPlan(Plan):
             # Without a declaration, the number is a string in a sum, or the value of a property.
             is_number = places is not None or not isinstance(value, str)
             if is_number and decimal_places(value) > (places or 0):
-                allowed = places_remedy(name) if places is None else f"{places} decimal places"
-                return f"would be rounded; allowed: {allowed}"
+                remedy = (
+                    places_remedy(name)
+                    if places is None
+                    else f"use at most {places} decimal places"
+                )
+                return f"would be rounded; {remedy}"
         is_large = isinstance(value, int | Decimal) and not -(2**63) <= value < 2**63
         if is_large and is_native and not backend.has_decimals:
             return "is not a number that the database can hold exactly"
@@ -232,8 +236,8 @@ class StatementPlan(Plan):
         if changed < declared.rows_min:
             return Refuse((declared.refuse or self._changed(call, changed)) + self._label(run))
         return Refuse(
-            f"{self._changed(call, changed)}{self._label(run)}; allowed: {declared.rows_max}, or "
-            "the number that the statement declares with rows=",
+            f"{self._changed(call, changed)}{self._label(run)}; expected at most "
+            f"{declared.rows_max} (set rows= in the statement to allow more)",
             failed=True,
         )
 

@@ -30,18 +30,18 @@ def request_problems(
     if one.try_fields and operation not in AFTER_TRY:
         yield Problem(
             f"has the parameter :{TRY_PREFIX}{one.try_fields[0]}",
-            f"the prefix {TRY_PREFIX} only in a Confirm or Cancel",
+            f"use the prefix {TRY_PREFIX} only in a Confirm or Cancel",
         )
     if one.each is not None and one.each not in fields:
         yield Problem(
-            f"has each={one.each!r}",
-            f"a field of a typed request, such as `{one.each}: list[Line]`",
+            f"has each={one.each!r}, which is not a field of a typed request",
+            f"declare a field such as `{one.each}: list[Line]`",
         )
     for name in parsed.variables if backend.has_variables else ():
         if name in fields or name.startswith(TRY_PREFIX):
             yield Problem(
                 f"has @{name}, which MySQL reads as a variable that is NULL unless it is set",
-                f":{name} for the parameter, or @`{name}` for the variable",
+                f"write :{name} for the parameter, or @`{name}` for the variable",
             )
     operands = null_operands(parsed, backend.functions_skipping_null)
     for name in (parameter.name for parameter in one.without_result):
@@ -49,16 +49,16 @@ def request_problems(
         if Any in types or object in types:
             yield Problem(
                 f"has the parameter :{name}, whose type is unknown",
-                f"request= with a dataclass or a model that has a field such as `{name}: int`, or "
-                "each= for a field of a list's elements",
+                f"pass request= with a dataclass or a model that has a field such as `{name}: "
+                "int`, or each= for a field of a list's elements",
             )
         elif not one.declares_rows and any(each in COLLECTIONS for each in types):
             yield Problem(
-                f"has the list :{name}, and would succeed for a part of it",
-                f"each={name!r}, or rows=1 if the list is the value of one row",
+                f"has the list :{name}, and would succeed even if only part of the list matched",
+                f"pass each={name!r}, or rows=1 if the list is the value of one row",
             )
         elif problem := declared_places(one, name, request, backend)[1]:
-            yield Problem(f"has the parameter :{name}, which {problem.reason}", problem.allowed)
+            yield Problem(f"has the parameter :{name}, which {problem.reason}", problem.remedy)
         elif name in operands and allows_null(fields[name]):
             yield optional_operand(name)
 
@@ -68,10 +68,10 @@ def optional_operand(name: str) -> Problem:
     default = "" if name.startswith(TRY_PREFIX) else ', or a default as in "integer = 0"'
     return Problem(
         f"computes with :{name}, which is optional, and the result would be NULL",
-        f"COALESCE(:{name}, 0) in the statement, or a type without None and with a default, such "
-        f"as `{name}: int = 0`. If you intend the NULL, write "
-        f"CASE WHEN :{name} IS NULL THEN NULL ELSE ... END",
-        f"COALESCE(:{name}, 0){default}",
+        f"use COALESCE(:{name}, 0) in the statement, or a type without None and with a default, "
+        f"such as `{name}: int = 0`. If you intend the NULL, write CASE WHEN :{name} IS NULL THEN "
+        "NULL ELSE ... END",
+        f"use COALESCE(:{name}, 0){default}",
     )
 
 
@@ -82,9 +82,9 @@ def action_problems(
     parsed = parse(one, backend)
     if parsed.returned and parsed.verb == "UPDATE" and not backend.has_update_returning:
         yield Problem(
-            "is an UPDATE with RETURNING, which MySQL and MariaDB do not have",
-            "a statement without it, or a plain handler",
-            "a statement without it",
+            "is an UPDATE with RETURNING, which MySQL and MariaDB do not support",
+            "remove RETURNING, or use a plain handler",
+            "remove RETURNING",
         )
     if tried is None:
         return
@@ -92,12 +92,13 @@ def action_problems(
     if tried.each and is_same_table and not (one.each or one.declares_rows):
         yield Problem(
             f"expects one row, but its Try changes a row for each of {tried.each}",
-            f"each={tried.each!r}, rows=(1, None), or rows=1 if one row is right",
-            f'each = "{tried.each}", rows = [1, "any"], or rows = 1 if one row is right',
+            f"pass each={tried.each!r}, rows=(1, None), or rows=1 if one row is right",
+            f'set each = "{tried.each}", rows = [1, "any"], or rows = 1 if one row is right',
         )
     if one.try_fields and not parse(tried, backend).returned:
         yield Problem(
-            f"has a parameter :{TRY_PREFIX}..., but the Try has no result", "a Try with RETURNING"
+            f"has a parameter :{TRY_PREFIX}..., but the Try has no result",
+            "add RETURNING to the Try",
         )
 
 
@@ -136,7 +137,7 @@ def _places_problem(parameter: Parameter, places: int | None, backend: Backend) 
     name = parameter.name
     if not backend.has_decimals and places != 0 and not parameter.is_decorated:
         return Problem(
-            "has fractions, and SQLite computes with floats", "an integer, such as cents"
+            "has fractions, and SQLite computes with floats", "use an integer, such as cents"
         )
     if places is None:
         return Problem(
@@ -145,7 +146,7 @@ def _places_problem(parameter: Parameter, places: int | None, backend: Backend) 
     if parameter.scale < places:
         return Problem(
             f"has {places} decimal places, but SQLAlchemy gives it the type of a column with fewer",
-            f"fewer places, or bindparam({name!r}, type_=Numeric) for a factor",
+            f"declare fewer places, or use bindparam({name!r}, type_=Numeric) for a factor",
         )
     return None
 
@@ -153,8 +154,8 @@ def _places_problem(parameter: Parameter, places: int | None, backend: Backend) 
 def places_remedy(name: str) -> str:
     """Return the ways to declare the decimal places of a parameter."""
     return (
-        "the places of its column, as in `Annotated[Decimal, trypact.Places(2)]`, or without an "
-        f"annotation as in `statement(..., places={{{name!r}: 2}})`"
+        "declare the places of its column, as in `Annotated[Decimal, trypact.Places(2)]`, or "
+        f"without an annotation as in `statement(..., places={{{name!r}: 2}})`"
     )
 
 

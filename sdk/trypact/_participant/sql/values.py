@@ -156,16 +156,16 @@ class ColumnValues:
     ) -> str:
         """Return why a value would not arrive as it is, or ""."""
         if isinstance(value, str) and _SURROGATE.search(value):
-            return "has half of a surrogate pair; allowed: whole characters"
+            return "has half of a surrogate pair; use only whole characters"
         if isinstance(value, str) and "\0" in value and self.catalog.dialect == "postgresql":
-            return "has a NUL character, which PostgreSQL rejects; allowed: a text without it"
+            return "has a NUL character, which PostgreSQL rejects; remove it"
         if isinstance(value, dict | list | tuple):
             return self._collection_problem(name)
         if self.catalog.dialect == "sqlite":
             # It stores a value of any length and type in any column.
             is_real = any(use.column.is_float for use in self._uses.get(name, ()))
             is_rounded = is_real and type(value) is int and float(value) != value
-            return "would be rounded in a float; allowed: an integer column" if is_rounded else ""
+            return "would be rounded in a float column; use an integer column" if is_rounded else ""
         value = self._typed(name, value)
         for use in self._uses.get(name, ()):
             column = use.column
@@ -175,7 +175,7 @@ class ColumnValues:
             else:
                 allowed = self._allowed(value, use) if use.is_stored else ""
             if allowed:
-                return f"does not fit the column {column.name} ({column.type}); allowed: {allowed}"
+                return f"does not fit the column {column.name} ({column.type}); use {allowed}"
         is_instant = isinstance(value, datetime) and value.tzinfo
         if self._is_mysql and is_instant and isinstance(value, datetime):
             return self._instant_problem(name, value, connection)
@@ -188,8 +188,8 @@ class ColumnValues:
         for column, is_stored, _ in self._uses.get(name, ()):
             if is_stored and (_JSON_OR_TEXT.match(column.type) or not is_postgresql):
                 return (
-                    f"would not reach the column {column.name} as JSON; allowed: a string with "
-                    f"the JSON, or a parameter with a type, as in bindparam({name!r}, type_=JSON)"
+                    f"would not reach the column {column.name} as JSON; pass the JSON as a string, "
+                    f"or give the parameter a type, as in bindparam({name!r}, type_=JSON)"
                 )
         return ""
 
@@ -208,9 +208,9 @@ class ColumnValues:
         if keeps_offset or not time.tzinfo or (self.catalog.is_in_utc and not time.utcoffset()):
             return ""
         return (
-            "a time without an offset, in the zone that this column has; or a column of the type "
-            f"{'TIMESTAMP' if self._is_mysql else 'timestamptz'}. If the column has UTC, a session "
-            "in UTC also accepts a time in UTC"
+            "a time without an offset, in this column's time zone, or a column of type "
+            f"{'TIMESTAMP' if self._is_mysql else 'timestamptz'}. If the column holds UTC, a "
+            "session in UTC also accepts a time in UTC"
         )
 
     def _instant_problem(
@@ -220,20 +220,20 @@ class ColumnValues:
             if self.catalog.is_in_utc and not instant.utcoffset():
                 return ""
             return (
-                "would lose its offset in an expression; allowed: a parameter that is only stored "
-                "in a TIMESTAMP or compared with one, or a time without an offset"
+                "would lose its offset in an expression; only store the parameter in a TIMESTAMP "
+                "or compare it with one, or use a time without an offset"
             )
         uses = [use for use in self._uses[name] if self._has_instants(use.column)]
         seconds_max = 2**32 if self.catalog.dialect == "mariadb" else 2**31
         if any(use.is_stored for use in uses) and not 1 <= instant.timestamp() < seconds_max:
-            return "is outside of the years of a TIMESTAMP; allowed: a DATETIME column"
+            return "is outside the range of a TIMESTAMP; use a DATETIME column"
         if not uses or self.catalog.is_in_utc or connection is None:
             return ""
         local, *others = _local_times(instant.astimezone(UTC).replace(tzinfo=None), connection)
         if local is None or not 1 <= instant.timestamp() < 2**31 or local in others:
             return (
-                "has no unique local time in the session's zone, as when summer time ends; "
-                "allowed: a session in UTC, with SET time_zone = '+00:00'"
+                "has no unique local time in the session's time zone, as when daylight saving time "
+                "ends; put the session in UTC with SET time_zone = '+00:00'"
             )
         return ""
 
@@ -304,7 +304,7 @@ def _allowed_number(value: str | float | Decimal, use: _Use, kind: str) -> str:
     if column.is_float and _read_back(float(number), column, kind) != number:
         return "fewer digits, or a DECIMAL column"
     if column.scale is not None and decimal_places(number) > max(column.scale, 0):
-        return f"{column.scale} decimal places"
+        return f"at most {column.scale} decimal places"
     return "" if use.is_clamped else _allowed_range(number, column, kind)
 
 
@@ -332,12 +332,16 @@ def _single_precision(number: float) -> float:
 def _allowed_range(number: Decimal, column: Column, kind: str) -> str:
     if bits := INTEGER_BITS.get(kind):
         least = 0 if column.is_unsigned else -(2 ** (bits - 1))
-        return "" if least <= number < least + 2**bits else f"{least} to {least + 2**bits - 1}"
+        return (
+            ""
+            if least <= number < least + 2**bits
+            else f"a value from {least} to {least + 2**bits - 1}"
+        )
     if size := _SIZE.search(column.type):
         digits = int(size[1]) - (column.scale or 0)
         if number and number.adjusted() >= digits:
-            return f"at most {digits} digits before the point"
-    return "no negative number" if column.is_unsigned and number < 0 else ""
+            return f"at most {digits} digits before the decimal point"
+    return "a non-negative number" if column.is_unsigned and number < 0 else ""
 
 
 def _local_times(utc: datetime, connection: "SqlConnection") -> list[datetime | None]:

@@ -19,18 +19,20 @@ from trypact.fence._sql.sqlalchemy import database_and_table
 
 
 class AsyncSqlAlchemyFence(SqlFence[AsyncConnection]):
-    """A fence in the database of an engine of SQLAlchemy's asyncio extension.
+    """A fence for a SQLAlchemy `AsyncEngine`, which makes `async def` handlers idempotent.
 
     It uses a second pool and the application's sessions as `SqlAlchemyFence` does.
 
     Args:
-        engine: an async engine of SQLite (a file; see `async_sqlite_engine`), PostgreSQL, MySQL or
-            MariaDB. Or the application's `async_sessionmaker` or `async_scoped_session`.
+        engine: an async engine for SQLite (a file; see `async_sqlite_engine`), PostgreSQL, MySQL or
+            MariaDB, or the application's `async_sessionmaker` or `async_scoped_session`. With an
+            in-memory SQLite database, every call fails.
         table: the result of `fence_table`, if the service's migrations create it.
-        now: returns microseconds since 1970-01-01T00:00Z.
+        now: the clock; returns microseconds since 1970-01-01T00:00Z.
 
-    Raises ValueError for another database, and for an engine in AUTOCOMMIT. With SQLite in memory,
-    each call fails.
+    Raises:
+        ValueError: the engine is sync, is in AUTOCOMMIT mode or uses an unsupported database, or
+            the session factory has no engine.
 
     >>> engine = async_sqlite_engine("purse.db")
     >>> fence = AsyncSqlAlchemyFence(engine)
@@ -50,11 +52,20 @@ class AsyncSqlAlchemyFence(SqlFence[AsyncConnection]):
     ) -> None:
         database, table = database_and_table(engine, table)
         if not database.dialect.is_async:
-            raise ValueError("engine: allowed: an engine from `create_async_engine`")
+            raise ValueError(
+                "engine must be an AsyncEngine from `create_async_engine`; use SqlAlchemyFence for "
+                "a sync Engine"
+            )
         super().__init__(database, table, now=now)
 
     async def create_tables(self) -> None:  # type: ignore[override]
-        """Create the fence's table, or add the columns that an earlier version lacks."""
+        """Create the fence's table, or add the columns that an earlier version lacks.
+
+        It is idempotent, so every instance can call it at startup. Database errors propagate.
+
+        Raises:
+            WrongTable: an unrelated table has the name of the fence's table.
+        """
         await greenlet_spawn(super().create_tables)
 
     async def complete(  # type: ignore[override]

@@ -16,7 +16,7 @@ from trypact.fence._sql.table import fence_table
 
 
 class DjangoFence(SqlFence[BaseDatabaseWrapper]):
-    """A fence in a database of Django's settings.
+    """A fence for a Django database, which makes handlers that use Django's ORM idempotent.
 
     Each handler runs in `transaction.atomic()` on the calling thread's connection. So the ORM,
     `select_for_update`, nested `atomic()` blocks and `transaction.on_commit` work as in a view.
@@ -26,17 +26,20 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
     Supports PostgreSQL, MySQL, MariaDB and SQLite. Tests need Django's `TransactionTestCase`,
     because `TestCase` keeps a transaction open.
 
-    The migrations of the application `trypact.django` create the table. `create_tables` is for
+    The migrations of the `trypact.django` app create the table. `create_tables` is for
     programs without migrations, and for a table with another name.
 
     Args:
-        using: an alias of `DATABASES`.
+        using: a database alias from `DATABASES`.
         table: the name of the fence's table, optionally with its schema.
-        now: microseconds since 1970-01-01T00:00Z.
+        now: the clock; returns microseconds since 1970-01-01T00:00Z.
 
-        >>> warehouse_fence = DjangoFence()
-        >>> warehouse_fence.create_tables()
-        >>> warehouse = Participant("warehouse", fence=warehouse_fence)
+    Raises:
+        ValueError: the database is not PostgreSQL, MySQL, MariaDB or SQLite.
+
+    >>> warehouse_fence = DjangoFence()
+    >>> warehouse_fence.create_tables()
+    >>> warehouse = Participant("warehouse", fence=warehouse_fence)
     """
 
     runs_local_commits = True

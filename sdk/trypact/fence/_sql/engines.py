@@ -47,7 +47,12 @@ def sqlite_engine(database: str | Path | URL, **arguments: Any) -> Engine:
         database: a path, or a URL such as "sqlite:///inventory.db".
         arguments: passed to SQLAlchemy's `create_engine`.
 
-    Raises ValueError for a database in memory, which connections do not share.
+    Returns:
+        An engine for `SqlAlchemyFence` and for your own queries.
+
+    Raises:
+        ValueError: the URL is not a SQLite URL, or names an in-memory database, which connections
+            do not share.
     """
     # Parameters in error messages would write business data to logs.
     engine = create_engine(_file(database), **{"hide_parameters": True, **arguments})
@@ -62,7 +67,12 @@ def async_sqlite_engine(database: str | Path | URL, **arguments: Any) -> "AsyncE
         database: a path, or a URL such as "sqlite+aiosqlite:///inventory.db".
         arguments: passed to SQLAlchemy's `create_async_engine`.
 
-    Raises ValueError for a database in memory, which connections do not share.
+    Returns:
+        An engine for `AsyncSqlAlchemyFence` and for your own queries.
+
+    Raises:
+        ValueError: the URL is not a SQLite URL, or names an in-memory database, which connections
+            do not share.
     """
     # Imported here, because synchronous participants start faster without it.
     from sqlalchemy.ext.asyncio import create_async_engine
@@ -76,7 +86,7 @@ def async_sqlite_engine(database: str | Path | URL, **arguments: Any) -> "AsyncE
 def _file(database: str | Path | URL) -> URL:
     url = database if isinstance(database, URL) else _url(str(database))
     if url.get_backend_name() != "sqlite":
-        raise ValueError(f"{url.drivername}: allowed: a SQLite database")
+        raise ValueError(f"database must be a SQLite database, got a URL for {url.drivername}")
     require_file(url)
     return url
 
@@ -99,7 +109,7 @@ def _url(database: str) -> URL:
 
 def _parse(url: str) -> URL:
     if problem := url_problem(url):
-        raise ValueError(f"url: {problem}")
+        raise ValueError(f"the URL {problem}")
     return make_url(url)
 
 
@@ -110,7 +120,7 @@ def postgresql_engine(url: str | URL, **arguments: Any) -> Engine:
 
     * An INSERT of many rows is one statement, not one for each row. Its `rowcount` is -1.
     * A connection is tested before its use if it was idle for a second. If the database restarts
-      within that second, the call fails, and the coordinator repeats it.
+      within that second, the call fails, and the coordinator retries it.
     * The pool has 8 connections and 8 more under load, for the 8 workers of a participant.
     * TCP keepalives and `tcp_user_timeout` close a connection whose peer is gone for 20 s.
     * Behind a pooler such as PgBouncer, psycopg prepares no statements.
@@ -121,17 +131,22 @@ def postgresql_engine(url: str | URL, **arguments: Any) -> Engine:
             the URL names another one.
         arguments: passed to SQLAlchemy's `create_engine`.
 
-    Raises ValueError for a URL of another database, or whose password needs percent-encoding.
+    Returns:
+        An engine for `SqlAlchemyFence` and for your own queries.
 
-        >>> engine = postgresql_engine("postgresql://postgres@127.0.0.1:5432/shop", pool_size=4)
-        >>> inventory = Participant("inventory", fence=SqlAlchemyFence(engine))
+    Raises:
+        ValueError: the URL is for another database or an async driver, or its password needs
+            percent-encoding.
+
+    >>> engine = postgresql_engine("postgresql://postgres@127.0.0.1:5432/shop", pool_size=4)
+    >>> inventory = Participant("inventory", fence=SqlAlchemyFence(engine))
     """
     parsed = url if isinstance(url, URL) else _parse(url)
     if parsed.drivername in ("postgres", "postgresql"):
         parsed = parsed.set(drivername="postgresql+psycopg")
     if parsed.get_backend_name() != "postgresql" or parsed.get_dialect().is_async:
         raise ValueError(
-            f"url: is for {parsed.drivername}; allowed: postgresql:// with a synchronous driver"
+            f"url must be a postgresql:// URL with a sync driver, got {parsed.drivername}"
         )
     if parsed.get_driver_name() in ("psycopg", "psycopg2"):
         defaults = {name: value for name, value in _KEEPALIVES.items() if name not in parsed.query}

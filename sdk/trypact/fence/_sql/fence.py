@@ -40,7 +40,13 @@ class SqlFence(Fence[HandleT]):
         self._has_checked_level = False
 
     def create_tables(self) -> None:
-        """Create the fence's table, or add the columns that an earlier version lacks."""
+        """Create the fence's table, or add the columns that an earlier version lacks.
+
+        It is idempotent, so every instance can call it at startup. Database errors propagate.
+
+        Raises:
+            WrongTable: an unrelated table has the name of the fence's table.
+        """
         self.database.create_table(self.table)
 
     def read(self, query: Callable[[SqlConnection], ResultT]) -> ResultT:
@@ -84,9 +90,9 @@ class SqlFence(Fence[HandleT]):
         if level != "READ COMMITTED" and self.groups_calls:
             self.groups_calls = False
             logger.warning(
-                "statements and counters share no commits at the isolation "
-                "level %s, so they need several times more CPU; set the fence's connections to "
-                "READ COMMITTED, as in create_engine(url, isolation_level='READ COMMITTED')",
+                "statements and counters cannot share commits at the isolation level %s, so they "
+                "need several times more CPU; set the fence's connections to READ COMMITTED, as in "
+                "create_engine(url, isolation_level='READ COMMITTED')",
                 level,
             )
         self._has_checked_level = True

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class PsycopgFence(SqlFence[Connection[Any]]):
-    """A fence in a PostgreSQL database, over psycopg 3.
+    """A fence for PostgreSQL that uses psycopg 3 directly.
 
     Handlers receive the `psycopg.Connection`.
 
@@ -29,16 +29,17 @@ class PsycopgFence(SqlFence[Connection[Any]]):
         application_pool: the `ConnectionPool` that your other code uses. The fence rejects a
             handler's writes through this pool, because no rollback would undo them.
         table: the name of the fence's table, optionally with its schema.
-        now: returns microseconds since 1970-01-01T00:00Z.
+        now: the clock; returns microseconds since 1970-01-01T00:00Z.
 
-    Raises TypeError for an object that is not callable, and for async connections; use
-    `AsyncSqlAlchemyFence` for these.
+    Raises:
+        TypeError: `connect` is not callable or is async (use `AsyncSqlAlchemyFence` instead), or
+            `application_pool` is not a `ConnectionPool`.
 
-        >>> import psycopg
-        >>> shop = "postgresql://postgres@127.0.0.1:5432/shop"
-        >>> fence = PsycopgFence(lambda: psycopg.connect(shop))
-        >>> fence.create_tables()
-        >>> inventory = Participant("inventory", fence=fence)
+    >>> import psycopg
+    >>> shop = "postgresql://postgres@127.0.0.1:5432/shop"
+    >>> fence = PsycopgFence(lambda: psycopg.connect(shop))
+    >>> fence.create_tables()
+    >>> inventory = Participant("inventory", fence=fence)
     """
 
     def __init__(
@@ -51,19 +52,19 @@ class PsycopgFence(SqlFence[Connection[Any]]):
     ) -> None:
         if not callable(connect):
             raise TypeError(
-                f"connect: is a {type(connect).__name__}; allowed: a function that returns a "
-                "psycopg.Connection, such as the `connection` method of a pool"
+                "connect must be a function that returns a psycopg.Connection, such as a pool's "
+                f"`connection` method, got a {type(connect).__name__}"
             )
         if isasyncgenfunction(unwrap(connect)) or iscoroutinefunction(connect):
             raise TypeError(
-                "connect: returns async connections; allowed: a function that returns a "
-                "psycopg.Connection, or an AsyncSqlAlchemyFence"
+                "connect must return a sync psycopg.Connection; use AsyncSqlAlchemyFence for async "
+                "connections"
             )
         is_pool = is_loaded_type(application_pool, "psycopg_pool", "ConnectionPool")
         if application_pool is not None and not is_pool:
             raise TypeError(
-                f"application_pool: is a {type(application_pool).__name__}; allowed: a "
-                "psycopg_pool.ConnectionPool"
+                "application_pool must be a psycopg_pool.ConnectionPool, got a "
+                f"{type(application_pool).__name__}"
             )
         database = PsycopgDatabase(connect, application_pool)
         super().__init__(database, fence_table(MetaData(), table), now=now)

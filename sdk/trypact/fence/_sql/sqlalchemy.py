@@ -17,20 +17,22 @@ from trypact.fence._sql.table import fence_table
 
 
 class SqlAlchemyFence(SqlFence[Connection]):
-    """A fence in the database of a SQLAlchemy engine.
+    """A fence for a SQLAlchemy `Engine`, which makes a participant's handlers idempotent.
 
     The fences of an engine share a second pool with the engine's settings and listeners, so the
     number of connections can double. `engine.dispose()` closes both pools.
 
     Args:
-        engine: a sync engine of SQLite (a file; see `sqlite_engine`), PostgreSQL, MySQL or MariaDB.
-            Or the application's `sessionmaker` or scoped session with such an engine; handlers then
-            receive one of its sessions, unless they are annotated with `Connection`.
+        engine: a sync engine for SQLite (a file; see `sqlite_engine`), PostgreSQL, MySQL or
+            MariaDB. With an in-memory SQLite database, every call fails. You can also pass the
+            application's `sessionmaker` or scoped session; handlers then receive one of its
+            sessions, unless they are annotated with `Connection`.
         table: the result of `fence_table`, if the service's migrations create it.
-        now: returns microseconds since 1970-01-01T00:00Z.
+        now: the clock; returns microseconds since 1970-01-01T00:00Z.
 
-    Raises ValueError for another database, and for an engine in AUTOCOMMIT. With SQLite in memory,
-    each call fails.
+    Raises:
+        ValueError: the engine is async, is in AUTOCOMMIT mode or uses an unsupported database, or
+            the session factory has no engine.
 
     >>> fence = SqlAlchemyFence(sqlite_engine("inventory.db"))
     >>> fence.create_tables()
@@ -48,7 +50,9 @@ class SqlAlchemyFence(SqlFence[Connection]):
     ) -> None:
         database, table = database_and_table(engine, table)
         if database.dialect.is_async:
-            raise ValueError("engine: allowed: a sync Engine; for others see AsyncSqlAlchemyFence")
+            raise ValueError(
+                "engine must be a sync Engine; use AsyncSqlAlchemyFence for an AsyncEngine"
+            )
         super().__init__(database, table, now=now)
 
 

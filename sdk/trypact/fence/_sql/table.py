@@ -38,7 +38,12 @@ _MARKER = FenceRow(MARKER_XID, "", "", "", str(Status.CANCELLED), b"", "", 0, 0,
 def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
     """Add the fence's table to a service's MetaData, so that its migrations create it.
 
-    The name can include a schema, as in "public.trypact_fence".
+    Args:
+        metadata: the service's `MetaData`, such as `Base.metadata`.
+        name: the table's name, optionally with its schema, as in "public.trypact_fence".
+
+    Returns:
+        The table, to pass as `table=` to `SqlAlchemyFence` or `AsyncSqlAlchemyFence`.
 
     >>> import sqlalchemy as sa
     >>> metadata = sa.MetaData()

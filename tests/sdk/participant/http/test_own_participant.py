@@ -168,7 +168,7 @@ async def expect_bursts_without_waits_confirmed(shop: Shop) -> None:
 
 async def expect_clean_stop(server: ServerProcess) -> None:
     await asyncio.to_thread(server.stop)
-    for problem in ("warning of the coordinator", "has not reached", "Traceback"):
+    for problem in ("warning from the coordinator", "has not reached", "Traceback"):
         assert problem not in server.output
 
 

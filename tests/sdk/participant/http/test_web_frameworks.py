@@ -166,7 +166,7 @@ def test_mounted_participant_closes_a_row_only_for_a_signed_skip(front: Front) -
 
 def test_mounted_participant_gives_each_answer_of_the_protocol(front: Front) -> None:
     notice = {"action": "fees.count", "kind": "notice", "operation": "deliver"}
-    invalid = {"refused": "invalid payload: is a string, not an integer", "failed": True}
+    invalid = {"refused": "invalid payload: the value is a string, not an integer", "failed": True}
     cases: list[tuple[dict[str, Any], int, Any, list[str]]] = [
         ({"payload": '"refuse"'}, 200, {"refused": "über 9"}, []),
         ({"payload": '"pending"'}, 202, {"pending": True}, ["try"]),
