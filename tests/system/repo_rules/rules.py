@@ -58,11 +58,18 @@ def modules_are_short(source: Source) -> Iterator[str]:
 
 
 def functions_are_short(source: Source) -> Iterator[str]:
+    """Limit the lines of a function. Its docstring does not count, so that it can be complete."""
     for node in ast.walk(source.tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = (node.end_lineno or node.lineno) - node.lineno + 1
+            lines = _line_count(node)
+            if ast.get_docstring(node) is not None:
+                lines -= _line_count(node.body[0])
             if lines > FUNCTION_LINES_MAX:
                 yield source.at(node, f"{node.name}: {lines} lines, at most {FUNCTION_LINES_MAX}")
+
+
+def _line_count(node: ast.stmt) -> int:
+    return (node.end_lineno or node.lineno) - node.lineno + 1
 
 
 def lines_are_short(source: Source) -> Iterator[str]:

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.reads_repository
 PRODUCT = "coordinator/trypact_coordinator/runtime/example.py"
 IN_CORE = "coordinator/trypact_coordinator/core/example.py"
 IN_TESTS = "tests/unit/test_example.py"
+LONG_DOCSTRING = '    """Do it.\n' + "    More.\n" * 70 + '    """\n'
 
 # rule, path, the violation, part of the complaint
 VIOLATIONS = [
@@ -34,6 +35,14 @@ VIOLATIONS = [
     ),
     (rules.modules_are_short, PRODUCT, "x = 1\n" * 1001, "1001 lines"),
     (rules.functions_are_short, PRODUCT, "def f():\n" + "    x = 1\n" * 60, "61 lines"),
+    (
+        rules.functions_are_short,
+        PRODUCT,
+        "def f():\n" + LONG_DOCSTRING + "    x = 1\n" * 60,
+        "61 lines",
+    ),
+    # Only a string in the first statement is a docstring.
+    (rules.functions_are_short, PRODUCT, "def f():\n    x = 1\n" + LONG_DOCSTRING, "74 lines"),
     (rules.lines_are_short, "tools/x.sh", "a" * 101, "101 columns"),
     (rules.no_todo_comments, "tools/x.sh", "# TODO: later", "TODO"),
     (rules.tests_do_not_sleep, IN_TESTS, "asyncio.sleep(0.1)", "wait for the event"),
@@ -67,6 +76,7 @@ VALID = [
     ),
     (rules.modules_are_short, PRODUCT, "x = 1\n" * 1000),
     (rules.functions_are_short, PRODUCT, "def f():\n" + "    x = 1\n" * 59),
+    (rules.functions_are_short, PRODUCT, "def f():\n" + LONG_DOCSTRING + "    x = 1\n" * 59),
     (rules.lines_are_short, "tools/x.sh", "a" * 100),
     (rules.tests_do_not_sleep, IN_TESTS, "asyncio.sleep(0)"),
     (rules.tests_do_not_sleep, "tests/coordinator/sim/x.py", "asyncio.sleep(9)"),
