@@ -29,12 +29,13 @@ class Action(Generic[RequestT, ResultT]):
         request: the type of the payload, such as a dataclass, `dict` or `bytes`.
         result: the type of the result of Try or Deliver; optional.
 
-    Raises ValueError for an invalid name.
+    Raises:
+        ValueError: the name is invalid.
 
-        >>> reserve = Action("inventory.reserve", request=dict, result=dict)
-        >>> async with client.transaction("order") as tx:
-        ...     await tx.try_(reserve, {"pieces": 2})
-        {'pieces': 2}
+    >>> reserve = Action("inventory.reserve", request=dict, result=dict)
+    >>> async with client.transaction("order") as tx:
+    ...     await tx.try_(reserve, {"pieces": 2})
+    {'pieces': 2}
     """
 
     name: str
@@ -50,7 +51,7 @@ class Action(Generic[RequestT, ResultT]):
     def __init__(self, name: str, *, request: Any, result: Any = None) -> None:
         if not isinstance(name, str) or not _NAME.fullmatch(name):
             raise ValueError(
-                f"action name: is {name!r}; allowed: two lower-case words, 'participant.verb'"
+                f"an action's name must be two lower-case words, 'participant.verb', got {name!r}"
             )
         object.__setattr__(self, "name", name)
         object.__setattr__(self, "request", request)

@@ -46,10 +46,10 @@ class UnknownBranch(RequestRefused):
 class AlreadyConfirmed(RequestRefused):
     """The transaction is already confirmed; a decision never changes.
 
-    A repeated run of an interactive transaction gets it after the retention, when the coordinator
-    has only the outcome, and no results of Tries. It also gets it if one of its calls has succeeded
-    although the called service has not joined it again. `Outcome.value` raises it if the
-    coordinator no longer has the value.
+    A retried interactive transaction raises this error after the retention period, when the
+    coordinator has only the outcome and no Try results. The retry also raises it if one of its
+    calls has succeeded although the called service has not joined again. `Outcome.value` raises it
+    if the coordinator no longer has the value.
     """
 
     code = "ALREADY_CONFIRMED"
@@ -64,17 +64,21 @@ class PayloadError(TrypactError):
 
         >>> tcc("inventory.reserve", {"pieces": {1, 2}})
         Traceback (most recent call last):
-        trypact.errors.PayloadError: payload.pieces: is of type set, which is not supported (of ...)
+        trypact.errors.PayloadError: payload.pieces is of type set, which is not supported (for ...)
     """
 
     def __init__(self, field: str, why: str) -> None:
         self.field = field
         self.why = why
-        super().__init__(f"{field}: {why}" if field else why)
+        # The SDK's reasons continue the sentence. Those of validators are sentences of their own.
+        if why.startswith(("is ", "has ", "must ", "would ")):
+            super().__init__(f"{field or 'the value'} {why}")
+        else:
+            super().__init__(f"{field}: {why}" if field else why)
 
 
 class HandlerAnswer(TrypactError):
-    """An answer that a handler raises. It is not a failure."""
+    """A response that a handler gives by raising an exception. It is not a failure."""
 
 
 class Refuse(HandlerAnswer):
@@ -85,15 +89,18 @@ class Refuse(HandlerAnswer):
     its error or outcome. The attribute `reason` has both in one string, cut to 1 KiB.
 
     Args:
-        reason: a code for programs, of at most 64 ASCII letters, digits, "_", "." and "-". Without
-            `text`, it can also be a sentence, or the `reason` of another refusal.
+        reason: a machine-readable code of at most 64 ASCII letters, digits, "_", "." and "-".
+            Without `text`, it can also be a sentence, or the `reason` of another refusal.
         text: the explanation, which the initiator may show to its user.
-        failed: the reason is a technical one, and a retry would not help. The initiator gets
+        failed: marks a technical failure that a retry would not fix. The initiator gets
             TransactionFailed. Raise any other exception if a retry may help.
 
-        >>> def try_(call: trypact.Call[dict[str, int]], connection):
-        ...     if call.request["pieces"] <= 0:
-        ...         raise Refuse("invalid_amount")
+    Raises:
+        ValueError: `text` is given, and `reason` is not a valid code.
+
+    >>> def try_(call: trypact.Call[dict[str, int]], connection):
+    ...     if call.request["pieces"] <= 0:
+    ...         raise Refuse("invalid_amount")
     """
 
     text: str

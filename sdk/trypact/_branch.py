@@ -18,7 +18,7 @@ else:
 class Branch(Generic[ResultT_co]):
     """One branch of a transaction; created by `tcc`, `saga`, `message` and `notice`.
 
-    The parameter of its type is the result of its `Action`, which `Outcome.result` returns.
+    Its type parameter is the result type of its `Action`, which `Outcome.result` returns.
     """
 
     kind: Kind

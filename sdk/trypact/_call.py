@@ -28,12 +28,17 @@ ResultT = TypeVar("ResultT")
 class Call(Generic[RequestT]):
     """The argument of a handler. All calls of a branch have the same request."""
 
+    # The transaction's id.
     xid: str
+    # The branch's id, which is unique in its transaction.
     branch_id: str
     # "participant.verb".
     action: str
+    # The kind of the branch: tcc, saga, message or notice.
     kind: Kind
+    # Try, Confirm, Cancel or Deliver.
     operation: Operation
+    # The branch's payload, decoded to the action's request type.
     request: RequestT
     # 1 for the first call of this operation.
     attempt: int = 1
@@ -48,7 +53,7 @@ class Call(Generic[RequestT]):
     # The name of the token that started the transaction, even if a joined service has added this
     # branch; empty if it was started without a token. The coordinator has authenticated it.
     initiator: str = ""
-    # Whether `trypact reconcile` repeats the call, because a restore has removed its effect.
+    # Whether `trypact reconcile` replays the call, because a restore has removed its effect.
     is_replay: bool = False
     # The name of the call's database, if the participant has several.
     database: str = ""
@@ -58,8 +63,14 @@ class Call(Generic[RequestT]):
     def derived_id(self, name: str) -> str:
         """Return a UUID that is the same in each attempt and replay of this operation.
 
-        Use it instead of a random id or a sequence, with another `name` for each purpose. It is
-        no secret, because it is computed from the xid.
+        Use it instead of a random id or a sequence, for example as the idempotency key for another
+        service. It is not secret, because it is computed from the xid.
+
+        Args:
+            name: the id's purpose, such as "invoice". Each name gives a different UUID.
+
+        Returns:
+            The UUID as a string.
         """
         return derived_id("named", self.xid, self.branch_id, self.operation, name)
 
@@ -70,10 +81,17 @@ class Call(Generic[RequestT]):
     def try_result(self, as_type: Any = Any) -> Any:
         """In a Confirm or Cancel, return the result of the branch's Try as the given type.
 
-        The result comes from the fence row, so a Cancel can read it even if the answer to the Try
-        was lost. Without a type, it is returned as a plain JSON value. It is None if the Try
-        returned nothing, or is still PENDING. Raises PayloadError if the result does not fit the
-        type.
+        The result comes from the fence row, so a Cancel can read it even if the Try's response was
+        lost.
+
+        Args:
+            as_type: the type to decode the result to; by default, a plain JSON value.
+
+        Returns:
+            The decoded result; None if the Try returned nothing or is still PENDING.
+
+        Raises:
+            PayloadError: the result does not fit the type.
         """
         return decode(self.encoded_try_result, as_type, places=False)
 
@@ -84,9 +102,19 @@ class Call(Generic[RequestT]):
     def result_of(self, branch_id: str, as_type: Any = Any) -> Any:
         """Return the result of an earlier step as the given type, or as a plain JSON value.
 
-        All calls of a branch get the same results. A message or notice after a Cancel lacks those
-        of the steps that have not succeeded, so test `branch_id in call.shared_results` there.
-        Raises ParticipantError for a missing result, and PayloadError if it does not fit the type.
+        All calls of a branch get the same results. A message or notice after a Cancel gets no
+        results from unsuccessful steps, so test `branch_id in call.shared_results` there.
+
+        Args:
+            branch_id: a branch that has `share_result=True` and is listed in this branch's `after`.
+            as_type: the type to decode the result to; by default, a plain JSON value.
+
+        Returns:
+            The decoded result of that branch's Try.
+
+        Raises:
+            ParticipantError: this call has no result from that branch.
+            PayloadError: the result does not fit the type.
         """
         if branch_id not in self.shared_results:
             raise ParticipantError(
@@ -177,17 +205,18 @@ class Reserved(Generic[ResultT]):
         result: the result of Try.
         expires_in: seconds from now, by this service's clock.
 
-    Raises ValueError unless `expires_in` is positive and finite.
+    Raises:
+        ValueError: `expires_in` is not positive and finite.
 
-        >>> def try_(call, connection):
-        ...     return Reserved({"number": 12}, expires_in=600.0)
+    >>> def try_(call, connection):
+    ...     return Reserved({"number": 12}, expires_in=600.0)
     """
 
     __slots__ = ("expires_in", "result")
 
     def __init__(self, result: ResultT, *, expires_in: float) -> None:
         if not 0 < expires_in < math.inf:
-            raise ValueError(f"expires_in: {expires_in} s; allowed: a positive, finite number")
+            raise ValueError(f"expires_in must be a positive, finite number, got {expires_in}")
         self.result = result
         self.expires_in = expires_in
 
@@ -257,7 +286,7 @@ def encode_value(result: Any, source: str, *, is_try: bool, is_saga: bool = Fals
         encoded = EncodedResult(encode(result.result), expires_at_us)
     else:
         raise ParticipantError(
-            f"{source} returned Reserved; allowed: only for the Try of a tcc branch"
+            f"{source} returned Reserved, which only the Try of a tcc branch may return"
         )
     try:
         value = JSON_SYNTAX.decode(encoded.result.decode()) if b"false" in encoded.result else None
@@ -273,9 +302,9 @@ def reject_false(result: object, source: str, *, is_try: bool = False) -> None:
         remedy = (
             "to refuse, raise trypact.Refuse(reason), or use `refuse` or `refused=` when pending"
             if is_try
-            else "to be called again, raise trypact.RetryLater(), or leave a pending operation open"
+            else "to be retried, raise trypact.RetryLater(), or leave a pending operation open"
         )
-        raise ParticipantError(f"the result of {source} is false, which is no success; {remedy}")
+        raise ParticipantError(f"the result of {source} is false, which is not a success; {remedy}")
 
 
 def encode_checked(
@@ -301,7 +330,7 @@ def encode_checked(
     data, expires_at_us, _ = encode_value(result, source, is_try=is_try, is_saga=is_saga)
     if len(data) > RESULT_BYTES_MAX:
         raise ResultTooLarge(
-            f"the result of {source} has {len(data)} bytes; allowed: at most {RESULT_BYTES_MAX}"
+            f"the result of {source} must be at most {RESULT_BYTES_MAX} bytes, got {len(data)}"
         )
     if needs_json:
         require_json(data, source)
@@ -316,8 +345,8 @@ def require_json(result: bytes, source: str) -> None:
         JSON_SYNTAX.decode(result.decode() or "null")
     except (ValueError, RecursionError):
         raise ParticipantError(
-            f"the result of {source} is not JSON in UTF-8, which an answer over HTTP needs; "
-            "allowed: other bytes as text, for example in base64"
+            f"the result of {source} is not JSON in UTF-8, which an HTTP response requires; "
+            "encode other bytes as text, for example in base64"
         ) from None
 
 

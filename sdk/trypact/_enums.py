@@ -18,7 +18,7 @@ class WireEnum(StrEnum):
 
     @classmethod
     def _missing_(cls, value: object) -> Self:
-        raise ValueError(f"{cls.__name__.lower()}: {value!r}; allowed: {', '.join(cls)}")
+        raise ValueError(f"{cls.__name__.lower()} must be one of {', '.join(cls)}, got {value!r}")
 
     @property
     def wire(self) -> Any:
@@ -44,7 +44,7 @@ class DeliverOn(WireEnum):
 
 
 class Operation(WireEnum):
-    """An operation that the coordinator calls at a participant."""
+    """An operation that the coordinator calls on a participant."""
 
     TRY = "try", 1
     CONFIRM = "confirm", 2
@@ -96,7 +96,7 @@ class BranchState(WireEnum):
 
 
 class WaitUntil(WireEnum):
-    """When the coordinator answers a caller.
+    """The point in a transaction at which a call such as `execute` returns.
 
     >>> branches = [tcc("inventory.reserve", {"pieces": 1})]
     >>> outcome = await client.execute("order", branches, wait_until=WaitUntil.DECIDED)

@@ -64,21 +64,26 @@ class _HasSubmitted:
 class Outcome(_HasSubmitted, Generic[ValueT_co]):
     """The state of a transaction and its branches.
 
-    The parameter of its type is the type of `value`.
+    Its type parameter is the type of `value`.
 
     >>> outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
     >>> outcome.confirmed, outcome.settled, outcome.result("reserve")
     (True, True, {'pieces': 2})
     """
 
+    # The transaction's id.
     xid: str
+    # The name that the initiator gave the transaction, such as "order.submit".
     name: str
+    # Trying, confirming, cancelling, confirmed or cancelled.
     state: State
+    # Confirm, Cancel or undecided.
     decision: Decision
     # The reason of a Cancel; empty otherwise.
     reason: str = ""
     # The branch whose refusal cancelled the transaction; empty otherwise.
     refused_branch_id: str = ""
+    # The state of each branch.
     branches: tuple[BranchOutcome, ...] = ()
     # The branch whose failure cancelled the transaction; empty otherwise.
     failed_branch_id: str = ""
@@ -105,13 +110,16 @@ class Outcome(_HasSubmitted, Generic[ValueT_co]):
 
     @property
     def value(self) -> ValueT_co:
-        """The stored result of the function `store`, which is the same for each repetition.
+        """The stored result of the `store` function, which is the same for each duplicate call.
 
         It has the type of the function's return annotation. Without an annotation, and in the
         outcome of `get` or `wait`, it is a plain JSON value.
 
-        Raises AlreadyConfirmed if the coordinator no longer has the result, as after its retention,
-        and UnknownBranch unless the transaction has such a function and is confirmed.
+        Raises:
+            AlreadyConfirmed: the coordinator no longer has the result, for example after the
+                retention period.
+            UnknownBranch: the transaction is not confirmed, or had no `store` function.
+            PayloadError: the stored result does not fit the return annotation.
         """
         if not self.confirmed:
             raise UnknownBranch(f"transaction {self.xid} is {self.state}, so it has no value")
@@ -126,7 +134,17 @@ class Outcome(_HasSubmitted, Generic[ValueT_co]):
         return value
 
     def branch(self, branch: Branch | str) -> BranchOutcome:
-        """Return the state of a branch, given the branch or its id. Raises UnknownBranch."""
+        """Return the state of a branch.
+
+        Args:
+            branch: the branch's id, or the object that was passed to `execute`.
+
+        Returns:
+            The branch's state, with its undecoded result and its reason.
+
+        Raises:
+            UnknownBranch: the outcome has no such branch.
+        """
         branch_id = self._id_of(branch) if isinstance(branch, Branch) else branch
         for each in self.branches:
             if each.id == branch_id:
@@ -141,11 +159,20 @@ class Outcome(_HasSubmitted, Generic[ValueT_co]):
     @overload
     def result(self, branch: Branch | str, as_type: Any = Any) -> Any: ...
     def result(self, branch: Branch | str, as_type: Any = Any) -> Any:
-        """Return the result of a branch's Try or Deliver, given the branch or its id.
+        """Return the result of a branch's Try or Deliver.
 
-        The result is decoded as `as_type`, or else as the result of the given branch's `Action`.
-        Without a type it is a plain JSON value, and None if the participant returned nothing.
-        Raises UnknownBranch, and PayloadError if the result does not fit the type.
+        Args:
+            branch: the branch's id, or the object that was passed to `execute`.
+            as_type: the type to decode the result to. If `branch` is an object that was made from
+                an `Action`, the default is that action's result type.
+
+        Returns:
+            The decoded result. Without a type it is a plain JSON value, or None if the participant
+            returned nothing.
+
+        Raises:
+            UnknownBranch: the outcome has no such branch.
+            PayloadError: the result does not fit the type.
         """
         if as_type is Any and isinstance(branch, Branch):
             as_type = branch.result_type
@@ -165,6 +192,6 @@ class Outcome(_HasSubmitted, Generic[ValueT_co]):
         if not branch.id:
             raise UnknownBranch(
                 f"this branch of {branch.action} has no id, and was not passed to the `execute` "
-                "that returned this outcome; allowed: the same object, or the branch's id"
+                "that returned this outcome; pass the same object, or the branch's id"
             )
         return branch.id

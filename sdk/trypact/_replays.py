@@ -51,7 +51,7 @@ def is_handling() -> bool:
 
 
 def derived_id(*parts: str) -> str:
-    """Return a UUID that depends only on the given texts, in all versions of trypact.
+    """Return a UUID that depends only on the given strings, in all versions of trypact.
 
     Use it where `Call.derived_id` does not fit, such as for one message about all calls of a batch.
     """
@@ -84,7 +84,7 @@ def forbid_replay(step: str) -> None:
     """Raise ParticipantError in a replayed handler, so that it commits nothing.
 
     Args:
-        step: what the handler cannot repeat, such as "draws a voucher code".
+        step: the non-deterministic step, for the error message, such as "draws a voucher code".
     """
     run = _run.get()
     if run.is_replay and not run.has_ended:

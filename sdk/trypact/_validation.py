@@ -13,11 +13,11 @@ _SCHEMES = ("unix:", "unix-abstract:", "dns:", "ipv4:", "ipv6:", "xds:", "inproc
 def require_text(name: str, value: object) -> None:
     """Require a string that UTF-8 can encode. Raises InvalidRequest."""
     if not isinstance(value, str):
-        raise InvalidRequest(f"{name}: is {value!r}; allowed: a string")
+        raise InvalidRequest(f"{name} must be a string, got {value!r}")
     try:
         value.encode()
     except UnicodeEncodeError as error:
-        raise InvalidRequest(f"{name}: is {value!r}: {error}") from None
+        raise InvalidRequest(f"{name} must be encodable as UTF-8, got {value!r}: {error}") from None
 
 
 def require_number(name: str, value: object, least: float, most: float, unit: str = "") -> None:
@@ -26,7 +26,9 @@ def require_number(name: str, value: object, least: float, most: float, unit: st
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     if not is_number or not least <= value <= most:  # type: ignore[operator]
         of_unit = f" {unit}" if unit else ""
-        raise InvalidRequest(f"{name}: is {value!r}; allowed: {least:g} to {most:.9g}{of_unit}")
+        raise InvalidRequest(
+            f"{name} must be between {least:g} and {most:.9g}{of_unit}, got {value!r}"
+        )
 
 
 def require_target(address: object, name: str, port_min: int = 1) -> None:
@@ -46,24 +48,24 @@ def require_target(address: object, name: str, port_min: int = 1) -> None:
     if fits:
         return
     raise InvalidRequest(
-        f"{name}: is {address!r}; allowed: HOST:PORT, such as '127.0.0.1:7000', with a port from "
-        f"{port_min} to {_PORT_MAX}, or one of gRPC's targets, such as 'unix:/run/trypact.sock'"
+        f"{name} must be HOST:PORT (such as '127.0.0.1:7000') with a port from {port_min} to "
+        f"{_PORT_MAX}, or a gRPC target (such as 'unix:/run/trypact.sock'), got {address!r}"
     )
 
 
 def require_no_secret(address: object, name: str) -> None:
-    """Require addresses of gRPC without a password. Raises InvalidRequest."""
+    """Require gRPC addresses without a password. Raises InvalidRequest."""
     if has_secret(str(address)):
         raise InvalidRequest(
-            f"{name}: is {hide_secrets(str(address))!r}; allowed: HOST:PORT without a user or a "
-            "password. The coordinator's token belongs in TRYPACT_TOKEN"
+            f"{name} must be HOST:PORT without a user or a password, got "
+            f"{hide_secrets(str(address))!r}; put the coordinator's token in TRYPACT_TOKEN"
         )
 
 
 def require_url(name: str, url: str) -> None:
     """Require a URL whose password no driver will quote. Raises InvalidRequest."""
     if problem := url_problem(url):
-        raise InvalidRequest(f"{name}: {problem}")
+        raise InvalidRequest(f"{name} {problem}")
 
 
 def _is_host_and_port(address: str, port_min: int) -> bool:
@@ -80,9 +82,9 @@ def encode_payload(payload: object, subject: str) -> bytes:
         data = encode(payload)
     except PayloadError as error:
         field = f"payload.{error.field}" if error.field else "payload"
-        raise PayloadError(field, f"{error.why} (of {subject})") from None
+        raise PayloadError(field, f"{error.why} (for {subject})") from None
     if len(data) > PAYLOAD_BYTES_MAX:
         raise LimitExceeded(
-            f"payload of {subject}: is {len(data)} bytes long; allowed: at most {PAYLOAD_BYTES_MAX}"
+            f"the payload of {subject} must be at most {PAYLOAD_BYTES_MAX} bytes, got {len(data)}"
         )
     return data

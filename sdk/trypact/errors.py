@@ -6,7 +6,7 @@
     ├── BranchRefused                   a Try was refused in an interactive transaction
     ├── OutcomeUnknown                  retry with the same xid to get the outcome
     ├── Overloaded                      the transaction was not started; retry later
-    ├── CoordinatorUnavailable          no coordinator answers; retry later
+    ├── CoordinatorUnavailable          no coordinator responds; retry later
     │   ├── OtherInstallation
     │   └── JournalUnavailable
     │       └── HeldElsewhere
@@ -46,7 +46,7 @@
     │       ├── AlreadyCompleted
     │       ├── CancelledBeforeCompletion
     │       └── SkippedBeforeCompletion
-    └── HandlerAnswer                   raised by handlers as an answer, not as a failure
+    └── HandlerAnswer                   raised by handlers as a response, not as a failure
         ├── Refuse
         └── RetryLater
 
@@ -134,8 +134,8 @@ class TransactionCancelled(TrypactError):
 
     Attributes:
         outcome: the state of the transaction and its branches.
-        refused_branch_id: the branch that refused; empty if the reason is another.
-        reason: the refusal's reason, or why else it was cancelled ("the deadline passed").
+        refused_branch_id: the branch that refused; empty if no branch refused.
+        reason: the refusal's reason, or another cause, such as "the deadline passed".
 
         >>> try:
         ...     await client.execute("order", [tcc("inventory.reserve", {"pieces": 99})])
@@ -166,7 +166,7 @@ class TransactionFailed(TransactionCancelled):
     """The transaction was cancelled because a participant failed; its branches are undone.
 
     The handler raised an exception, the payload does not fit the participant's request type, or the
-    participant did not answer in time. Repair it; then a new transaction can succeed.
+    participant did not respond in time. A new transaction can succeed once the cause is fixed.
 
     Attributes:
         failed_branch_id: the branch that failed.
@@ -191,8 +191,11 @@ class TransactionFailed(TransactionCancelled):
 class BranchRefused(TrypactError):
     """A participant refused the Try of a branch; the transaction is being cancelled.
 
-    Attributes: `xid`, `branch_id`, `action` and the participant's `reason`. `action` is empty in a
-    repeated run after the transaction's retention.
+    Attributes:
+        xid: the transaction.
+        branch_id: the refused branch.
+        action: the branch's action; empty if the block is retried after the retention period.
+        reason: the participant's reason.
 
         >>> async with client.transaction("order") as tx:
         ...     await tx.try_("inventory.reserve", {"pieces": 99})
@@ -217,9 +220,9 @@ class BranchRefused(TrypactError):
 class OutcomeUnknown(TrypactError):
     """The transaction may be confirmed, cancelled, open, or not started.
 
-    To get the outcome, repeat `execute` or the block with the same xid, or call `wait(xid)`. To
+    To get the outcome, retry `execute` or the block with the same xid, or call `wait(xid)`. To
     prevent the transaction if it was not started, call `decision(xid, cancel_if_unknown=True)`.
-    After `execute` with `key` or `store`, repeat that call, because only a repetition finds the
+    After `execute` with `key` or `store`, retry that call, because only a retry finds the
     current attempt and runs the function.
 
     Attributes:
@@ -310,7 +313,7 @@ class InvalidRequest(RequestRefused):
         ...     await client.execute("order", [tcc("inventory.reserve", after=["pay"])])
         ... except errors.InvalidRequest as error:
         ...     print(error.violations[0].field, error.violations[0].description)
-        branches[0].after names 'pay', which is no branch of the transaction
+        branches[0].after names 'pay', which is not a branch of the transaction
     """
 
     code = "INVALID_ARGUMENT"
@@ -386,7 +389,7 @@ class NoTransaction(RequestRefused):
 
 
 class UnknownTransaction(RequestRefused):
-    """The coordinator has no transaction with this xid, or has removed it after its retention."""
+    """The coordinator has no transaction with this xid, or has deleted it after its retention."""
 
     code = "UNKNOWN_TRANSACTION"
 
@@ -534,15 +537,15 @@ class FenceUnavailable(ParticipantError):
 
 
 class CompletionTooEarly(ParticipantError):
-    """The operation has not committed its PENDING yet; repeat the completion later.
+    """The operation has not committed its PENDING yet; retry the completion later.
 
-    A webhook can overtake the commit of the handler that has caused it. A wrong xid or branch id
-    raises this error too, and so does a branch whose fence row was cleaned up.
+    A webhook can arrive before the handler that triggered it has committed. A wrong xid or branch
+    id raises this error too, and so does a branch whose fence row was cleaned up.
     """
 
 
 class NotPending(ParticipantError):
-    """The operation has ended, so its completion must not be repeated."""
+    """The operation has ended, so do not retry its completion."""
 
 
 class AlreadyCompleted(NotPending):
@@ -580,19 +583,22 @@ class RetryLater(HandlerAnswer):
     """Makes the coordinator retry the call later. The handler's database changes are rolled back.
 
     Args:
-        after: seconds until the retry, at most an hour; 0 for the coordinator's back-off. After
-            ten failed calls, the coordinator raises a very short delay gradually, up to a second.
-        reason: the reason that operators see; cut to 1 KiB.
+        after: seconds until the retry, at most an hour; 0 for the coordinator's backoff. After
+            ten failed calls, the coordinator gradually lengthens a very short delay, up to 1 s.
+        reason: the reason that operators see; truncated to 1 KiB.
 
-    Raises ValueError for an `after` out of range.
+    Raises:
+        ValueError: `after` is out of range.
 
-        >>> def deliver(call, connection):
-        ...     raise RetryLater(after=30.0, reason="the office opens at nine")
+    >>> def deliver(call, connection):
+    ...     raise RetryLater(after=30.0, reason="the office opens at nine")
     """
 
     def __init__(self, after: float = 1.0, reason: str = "") -> None:
         if not 0 <= after <= RETRY_AFTER_MS_MAX / 1000:
-            raise ValueError(f"after: {after} s; allowed: 0 to {RETRY_AFTER_MS_MAX // 1000} s")
+            raise ValueError(
+                f"after must be between 0 and {RETRY_AFTER_MS_MAX // 1000} seconds, got {after}"
+            )
         self.after = after
         self.reason = shorten(reason)
         super().__init__(self.reason or f"retry after {after} s")

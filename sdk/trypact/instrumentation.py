@@ -16,7 +16,7 @@ transactions.
     ...     print(instrumentation.current().xid)
     order-18
 
-Observers surround handlers and transactions, for example with the spans of `trypact.contrib.otel`.
+Observers wrap handlers and transactions, for example with the spans of `trypact.contrib.otel`.
 """
 
 import logging
@@ -108,7 +108,7 @@ def _fields() -> dict[str, str]:
 
 
 class HandlerObserver(Protocol):
-    """Surrounds the calls of handlers.
+    """Wraps each handler call, for example in a tracing span.
 
     >>> from contextlib import contextmanager
     >>> class Printing:
@@ -141,7 +141,7 @@ class OverdueObserver(HandlerObserver, Protocol):
     """A `HandlerObserver` that is also notified of handlers that do not return in time."""
 
     def handler_overdue(self, call: Call[Any], /) -> None:
-        """Receive a call whose handler still runs after the call's timeout.
+        """Record a call whose handler is still running after the call's timeout.
 
         It is called once for each such handler, on the event loop's thread. It must not block.
         """
@@ -153,7 +153,7 @@ class LockWaitObserver(HandlerObserver, Protocol):
     """A `HandlerObserver` that is also notified of calls that did not get a database lock."""
 
     def lock_wait(self, action: str, operation: Operation, /) -> None:
-        """Receive a wait for a lock that ended with a timeout or a deadlock; the call runs again.
+        """Record a lock wait that ended with a timeout or a deadlock; the call is retried.
 
         It is called in the handler's thread or task, and must not block.
         """
@@ -183,7 +183,7 @@ def _observed(
 
 
 class TransactionObserver(Protocol):
-    """Surrounds transactions in their initiator.
+    """Wraps each transaction in its initiator, for example in a tracing span.
 
     >>> from contextlib import contextmanager
     >>> class Printing:

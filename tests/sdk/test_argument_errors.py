@@ -105,13 +105,16 @@ def test_participant_serve_rejects_invalid_addresses(
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        (trypact.Participant("shop", fence=fence.SqlAlchemyFence(engine)), "is one Participant"),
+        (
+            trypact.Participant("shop", fence=fence.SqlAlchemyFence(engine)),
+            "must be a list, got a single Participant",
+        ),
         ([engine], "must contain only Participant objects, got Engine"),
     ],
     ids=["one", "another"],
 )
 def test_environment_rejects_anything_but_a_list_of_participants(given: Any, message: str) -> None:
-    with pytest.raises(trypact.errors.InvalidRequest, match=f"participants: {message}"):
+    with pytest.raises(trypact.errors.InvalidRequest, match=f"participants {message}"):
         Environment(given)
 
 

@@ -137,7 +137,7 @@ def test_error_default_message_is_its_docstring() -> None:
 
 @pytest.mark.parametrize("after", [-0.001, 3600.001, float("inf"), float("nan")])
 def test_retry_later_rejects_negative_and_too_long_delays(after: float) -> None:
-    with pytest.raises(ValueError, match="allowed: 0 to 3600 s"):
+    with pytest.raises(ValueError, match="after must be between 0 and 3600 seconds"):
         errors.RetryLater(after)
     assert (errors.RetryLater(0).after, errors.RetryLater(3600).after) == (0, 3600)
 

@@ -95,7 +95,7 @@ def test_untyped_number_is_a_float_unless_that_loses_digits(codec: str) -> None:
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("number", [Decimal("NaN"), Decimal("-Inf"), Decimal("1e999"), math.nan])
 def test_encoding_rejects_number_that_is_not_finite(codec: str, number: object) -> None:
-    with pytest.raises(PayloadError, match=r"v\[0\]: is "):
+    with pytest.raises(PayloadError, match=r"v\[0\] is "):
         encode(model(codec, Any)(v=[number]))
 
 
@@ -155,7 +155,7 @@ def test_pydantic_validator_gets_a_number_unless_a_float_would_round(wanted: Any
     short, long = b'{"v":19.99}', b'{"v":1.123456789012345678}'
 
     assert list(vars(decode(short, wanted)).values()) == [Decimal("19.99")]
-    with pytest.raises(PayloadError, match=r"v: has more digits .* send it as a string"):
+    with pytest.raises(PayloadError, match=r"v has more digits .* send it as a string"):
         decode(long, wanted)
 
 

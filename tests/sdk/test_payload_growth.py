@@ -97,7 +97,7 @@ def test_payload_decoding_ignores_added_fields(order: Order, added: Any) -> None
 def test_strict_payload_decoding_rejects_added_fields(value: Any) -> None:
     newer = json.dumps(grown(json.loads(encode(value)), 1)).encode()
 
-    with pytest.raises(PayloadError, match="added_later: is not a field of"):
+    with pytest.raises(PayloadError, match="added_later is not a field of"):
         decode(newer, type(value), strict=True)
 
 

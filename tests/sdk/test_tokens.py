@@ -59,7 +59,9 @@ async def test_client_reads_a_replaced_token_file(
     file = tmp_path / "token"
     monkeypatch.setenv("TRYPACT_TOKEN_FILE", str(file))
     async with trypact.Client(world.endpoint) as client:
-        with pytest.raises(InvalidRequest, match=r"TRYPACT_TOKEN_FILE: .*No such file"):
+        with pytest.raises(
+            InvalidRequest, match=r"TRYPACT_TOKEN_FILE must name a readable file: .*No such file"
+        ):
             await client.execute("order", [FREEZE])
         file.write_text("replaced")
         with pytest.raises(Unauthenticated):

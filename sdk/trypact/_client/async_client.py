@@ -34,35 +34,40 @@ ResultT = TypeVar("ResultT")
 
 
 class Client(RedirectableClient):
-    """A client of one or several coordinators, for asyncio.
+    """A client for one or several coordinators, for asyncio.
+
+    Any number of tasks can share a client, even in different event loops, because it connects once
+    for each loop. A client can therefore be a global variable that every `asyncio.run` uses.
+
+    The methods raise subclasses of TrypactError. If no coordinator responds in time, they raise
+    CoordinatorUnavailable, or OutcomeUnknown if the transaction may have been decided.
 
     Args:
         coordinator: the coordinator's address, HOST:PORT, or another gRPC target
-            ("unix:/run/trypact.sock", "dns:///coordinator:7000"). For several coordinators of one
-            journal, give all their addresses ("a:7000,b:7000"), or a name with several IP
-            addresses. The client picks an address at random, and moves to the next address if it
-            gets no response.
+            ("unix:/run/trypact.sock", "dns:///coordinator:7000"). For several coordinators that
+            share a journal, pass all their addresses ("a:7000,b:7000"), or a name with several IP
+            addresses. The client picks an address at random, and fails over to the next address if
+            it gets no response.
         request_timeout: the seconds that each method may take, including its retries. The default
-            of 20 s ends before a web server's usual limit of 30 s. It does not cancel the
+            of 20 s is shorter than a web server's usual limit of 30 s. It does not cancel the
             transaction, which has its own `timeout`. A request that starts a transaction fails
-            within 10 s if there is no connection. It covers neither the function of `store`, nor
-            that function's wait for a thread or a database connection.
+            within 10 s if there is no connection. The timeout covers neither the `store` function
+            nor that function's wait for a thread or a database connection.
         observer: wraps each transaction, for example `trypact.contrib.otel.ClientSpans()`.
         installation: the id of the only installation whose coordinators may process the requests.
-            The default is that of the first coordinator that responds. Other coordinators reject
-            them with OtherInstallation.
-        participant: your service's own `Participant`, for `execute(store=...)`. It gets the action
-            `local_commit`, so create the client before the participant is served.
+            The default is the installation of the first coordinator that responds. Other
+            coordinators reject the requests with OtherInstallation.
+        participant: your service's own `Participant`, for `execute(store=...)`. The client adds the
+            action `local_commit` to it, so create the client before you serve the participant.
 
-    Any number of tasks can share a client, even in different event loops, because it connects once
-    for each loop. A client can therefore be a global variable that every `asyncio.run` uses. All
-    methods raise subclasses of TrypactError. If no coordinator answers in time, they raise
-    CoordinatorUnavailable, or OutcomeUnknown if the transaction may have been decided.
+    Raises:
+        InvalidRequest: `coordinator` or `request_timeout` is invalid, or the participant's fence
+            does not support `store`.
 
-        >>> async with Client("127.0.0.1:7000") as mine:
-        ...     outcome = await mine.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
-        >>> str(outcome.state)
-        'confirmed'
+    >>> async with Client("127.0.0.1:7000") as mine:
+    ...     outcome = await mine.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
+    >>> str(outcome.state)
+    'confirmed'
     """
 
     def __init__(
@@ -152,40 +157,61 @@ class Client(RedirectableClient):
         trace_parent: str = "",
         independent: bool = False,
     ) -> Outcome:
-        """Run a one-shot transaction and return its outcome.
+        """Run a transaction whose branches are all known in advance, and return its outcome.
 
         Args:
-            name: the kind of transaction, for operators: "order.submit".
+            name: the type of transaction, which operators see, such as "order.submit".
             branches: the values returned by `tcc`, `saga`, `message` and `notice`.
-            key: the operation's idempotency key: "order-17". A duplicate call returns the first
-                outcome, but starts a new attempt once a Cancel has settled; see `attempt`.
-            xid: instead of `key`, the transaction's id; generated without either. Calls with the
-                same xid and content run one transaction and return its outcome, even a Cancel.
-            store: a function of (tx, session) that writes your own rows, which are committed if and
+            key: the operation's idempotency key, such as "order-17". A duplicate call returns the
+                first outcome, unless that attempt was cancelled: the call then waits for its
+                Cancels and starts a new attempt.
+            xid: the transaction's id, instead of `key`; generated if you pass neither. Calls with
+                the same xid and content run one transaction and get its outcome, even a Cancel.
+            store: a function `(tx, session)` that writes your own rows, which are committed if and
                 only if the transaction is confirmed. The fence of the client's `participant` runs
-                it after all Tries, and at most once per call; a blocking fence does so on a thread.
-                `tx` is an `Outcome` with the xid and the results of the Tries. The function's
-                result becomes `Outcome.value`, so it must raise to cancel the transaction. See the
-                guide "Your own rows".
+                it after all Tries, at most once per call. A `Client` with a blocking fence runs it
+                on a thread. `tx` is an `Outcome` with the xid and the Try results. The function's
+                result becomes `Outcome.value`, so it must raise an exception to cancel the
+                transaction. See docs/how-to/local-writes.md.
             timeout: seconds until an undecided transaction is cancelled; the coordinator's default
                 if not given.
-            labels: keys and values by which operators can search; not part of the identity.
-            metadata: values for all participants, for example the tenant, which handlers read in
-                `call.metadata`. They are limited to 2 KiB, and are part of the transaction's
-                identity.
-            wait_until: if not given, the method returns when all tcc and saga branches are
-                confirmed, and raises TransactionCancelled as soon as a Cancel is durable. "settled"
+            labels: keys and values by which operators can search. They may differ in a retry.
+            metadata: values for all participants, for example the tenant, which handlers read from
+                `call.metadata`. They are limited to 2 KiB, and must be the same in a retry.
+            wait_until: by default, the method returns when all tcc and saga branches are confirmed,
+                and raises TransactionCancelled as soon as a Cancel decision is durable. "settled"
                 also waits for the Cancels, "decided" waits only for the decision, and "begun" waits
                 only until the transaction is durable.
             trace_parent: the caller's W3C traceparent; by default, the observer provides it.
-            independent: permits this transaction inside the block of another one, even a joined
+            independent: permits this transaction inside another transaction's block, even a joined
                 block, or inside Django's `atomic()`. Their rollback will not undo this transaction.
 
-        If a Confirm is decided, but is stuck or not settled within the request timeout, the outcome
-        is returned with `confirmed` true and `settled` false. Raises TransactionCancelled with the
-        refusing branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable,
-        ParticipantUnavailable, or another RequestRefused for an invalid request. An exception of
-        `store` or of its COMMIT, even a deadlock, is raised once it has cancelled the transaction.
+        Returns:
+            The outcome of the confirmed transaction, with the results of its branches. If a Confirm
+            is stuck or does not finish within the request timeout, `confirmed` is true and
+            `settled` is false. With `wait_until="begun"`, the outcome may be undecided.
+
+        Raises:
+            TransactionCancelled: a participant refused, the deadline passed, or the transaction was
+                cancelled for another reason. The error has the refusing branch and the reason.
+            TransactionFailed: the transaction was cancelled because a participant failed. This is a
+                subclass of TransactionCancelled.
+            OutcomeUnknown: no decision arrived in time, so the transaction may still be confirmed.
+                Retry with the same `key` or `xid`.
+            Overloaded: the coordinator is overloaded and did not start the transaction.
+            CoordinatorUnavailable: no coordinator responded, and the transaction was not started.
+                With `key` or `xid`, an outage usually raises OutcomeUnknown instead, because an
+                earlier call may have started the transaction.
+            ParticipantUnavailable: a participant has no connected instance, or the previous attempt
+                of `key` is still being cancelled. Nothing was started; retry later.
+            XidConflict: the `key` or `xid` belongs to a transaction with different content, which
+                may be confirmed. The error's `outcome` has its state.
+            InvalidRequest: an argument is invalid, or the call is inside another transaction and
+                `independent` is not set.
+            RequestRefused: the coordinator rejected the request for another reason, such as an
+                unknown action or a missing token.
+            Exception: any exception from `store` or from its COMMIT, even a deadlock. It is raised
+                once the transaction has been cancelled.
         """
         if not independent:
             reject_nesting()
@@ -213,20 +239,49 @@ class Client(RedirectableClient):
     ) -> Transaction:
         """Open an interactive transaction: `async with client.transaction(...) as tx`.
 
-        The end of the block commits it. An exception in the block, or the task's cancellation,
-        rolls it back. Nothing is sent before the first Try, propagating call or message for a
-        Cancel. The other arguments have the same meaning as in `execute`.
+        The end of the block commits the transaction. An exception in the block, including asyncio's
+        CancelledError, rolls it back. Nothing is sent before the first Try, the first call that
+        propagates the transaction, or the first message that is delivered after a Cancel.
 
-        `requires` names the participants, such as "account", or the actions, such as
-        "account.debit", that must each get a tcc or saga branch in this run, from the block or from
-        a service that it calls. Otherwise the transaction is cancelled, and the block raises
-        ParticipantMissing. A block that propagates a call, or may end without a branch, raises
-        InvalidRequest without this declaration. The list may be empty.
+        A block with the same xid and the same Tries is idempotent: it can run again, in any process
+        and even concurrently. It gets the stored results, continues an undecided transaction, and
+        ends with the same outcome.
 
-        A block with the same xid and the same Tries can run again, in any process and even at the
-        same time. It gets the stored results, continues an undecided transaction, and ends with the
-        same outcome. A run with different Tries raises XidConflict. A run that has called a service
-        raises CallNotJoined unless that service has joined and finished the call.
+        Args:
+            name: the type of transaction, which operators see, such as "order.submit".
+            requires: the participants, such as "account", or the actions, such as "account.debit",
+                that must each get a tcc or saga branch in this run, from the block or from a
+                service that it calls. A block that propagates the transaction, or may end without a
+                branch, must pass this argument. The list may be empty.
+            xid: the transaction's id; generated if not given. To use an idempotency key, pass the
+                xid that `attempt` returns.
+            timeout: seconds until an undecided transaction is cancelled; the coordinator's default
+                if not given.
+            labels: keys and values by which operators can search. They may differ in a retry.
+            metadata: values for all participants, for example the tenant, which handlers read from
+                `call.metadata`. They are limited to 2 KiB, and must be the same in a retry.
+            wait_until: by default, the block ends when all tcc and saga branches are confirmed, or
+                as soon as a Cancel decision is durable. "settled" also waits for the Cancels, and
+                "decided" waits only for the decision. A rollback never waits for the Cancels.
+            trace_parent: the caller's W3C traceparent; by default, the observer provides it.
+            independent: permits this transaction inside another transaction's block, even a joined
+                block, or inside Django's `atomic()`. Their rollback will not undo this transaction.
+
+        Returns:
+            A context manager. This method only checks its arguments, and the other errors below are
+            raised by the block.
+
+        Raises:
+            InvalidRequest: an argument is invalid, `requires` is needed but missing, or the block
+                is inside another transaction and `independent` is not set.
+            TransactionCancelled: the transaction was cancelled before the commit, for example
+                because its deadline passed.
+            OutcomeUnknown: the commit's result did not arrive in time. Retry with the same xid.
+            ParticipantMissing: a name in `requires` got no branch. The transaction is cancelled.
+            CallNotJoined: the block called a service that did not join and finish the call.
+            TryUnsettled: a Try or a call in the block has no successful result, so the transaction
+                is rolled back.
+            XidConflict: an earlier run with this xid made different Tries.
         """
         begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         return Transaction(
@@ -247,18 +302,25 @@ class Client(RedirectableClient):
         """Join the transaction of an incoming call: `async with client.joined() as tx`.
 
         `tx.try_` adds branches. The end of the block does not commit, because only the initiator
-        decides. It reports that the call has finished, without which the caller cannot commit. So
-        a service that only calls further services joins too. An exception cancels the transaction
-        if the block has added a branch. Use one block for each call, unless the server has an
-        interceptor.
+        decides. It reports that the call has finished, and the caller cannot commit without that
+        report, so a service that only calls other services must join too. An exception cancels the
+        transaction if the block has added a branch. Use one block for each call, unless the server
+        has an interceptor.
 
         Args:
             metadata: the call's metadata, `context.invocation_metadata()`. Not needed in a handler
                 behind `trypact.contrib.interceptors.ServerInterceptor` or `trypact.joins`.
             requires: the participants or actions that need a branch within this call.
 
-        Raises NoTransaction if the call has no transaction. A repeated call raises XidConflict
-        unless it adds the same branches as the first call.
+        Returns:
+            A context manager for the caller's transaction.
+
+        Raises:
+            NoTransaction: the call carries no transaction, or this code is a participant's handler.
+            InvalidRequest: the metadata or `requires` is invalid, or this code is inside the
+                initiator's own block.
+            XidConflict: the block of a duplicate call adds different branches than the first call.
+            ParticipantMissing: a name in `requires` has no branch at the end of the call.
         """
         context = require_incoming(metadata)
         return JoinedTransaction(
@@ -266,7 +328,18 @@ class Client(RedirectableClient):
         )
 
     async def get(self, xid: str) -> Outcome:
-        """Return the current state of a transaction. Raises UnknownTransaction."""
+        """Return the current state of a transaction, without waiting.
+
+        Args:
+            xid: the transaction's id.
+
+        Returns:
+            The state of the transaction and its branches, which may be undecided or cancelled.
+
+        Raises:
+            UnknownTransaction: the coordinator has no transaction with this xid.
+            CoordinatorUnavailable: no coordinator responded within the request timeout.
+        """
         return await self._run(_requests.get(self._rpc_client, xid))
 
     async def wait(
@@ -276,68 +349,121 @@ class Client(RedirectableClient):
         *,
         request_timeout: float | None = None,
     ) -> Outcome:
-        """Wait until a transaction is settled, or "decided", and return its outcome.
+        """Wait until a transaction is settled or decided, and return its outcome.
 
-        A cancelled transaction is returned, not raised. A decided transaction is returned with
-        `settled` false after one second if a tcc or saga branch is stuck.
-        The same happens after `request_timeout` seconds (the client's if not given), when an
-        undecided transaction raises OutcomeUnknown. Raises UnknownTransaction.
+        Args:
+            xid: the transaction's id.
+            wait_until: "settled" waits until all tcc and saga branches are done, and "decided"
+                waits only for the decision.
+            request_timeout: the seconds to wait; by default, the client's request timeout.
+
+        Returns:
+            The outcome, even if the transaction is cancelled. A decided transaction is returned
+            with `settled` false after the request timeout, or after one second if a tcc or saga
+            branch is stuck.
+
+        Raises:
+            OutcomeUnknown: the transaction is still undecided after the request timeout, or no
+                coordinator responded.
+            UnknownTransaction: the coordinator has no transaction with this xid.
         """
         return await self._run(
             _requests.wait_for(self._rpc_client, xid, wait_until, request_timeout)
         )
 
     async def cancel_delivery(self, xid: str, branch_id: str) -> bool:
-        """Cancel a message or notice with a `delay`. It is safe to repeat.
+        """Cancel a message or notice that has a `delay`. This method is idempotent.
 
-        Returns True if it was not sent and never will be, unless the journal loses history. Returns
-        False if it is due, may have been sent, or its transaction's retention has ended.
+        A message to a topic is cancelled for all subscribers or for none.
 
-        A message to a topic is cancelled for all subscribers or for none. Raises NotDecided,
-        UnknownTransaction, UnknownBranch, and NotAllowed unless the token is that of the initiator.
+        Args:
+            xid: the transaction's id.
+            branch_id: the id of the message or notice.
+
+        Returns:
+            True if it was not sent and never will be, unless the journal loses history. False if it
+            is due, may have been sent, or its transaction's retention period has ended.
+
+        Raises:
+            NotDecided: the transaction is undecided.
+            UnknownTransaction: the coordinator has no transaction with this xid.
+            UnknownBranch: the transaction has no branch with this id.
+            NotAllowed: the token is not the initiator's.
+            CoordinatorUnavailable: no coordinator responded within the request timeout.
         """
         return await self._run(_requests.cancel_delivery(self._rpc_client, xid, branch_id))
 
     async def decision(self, xid: str, *, cancel_if_unknown: bool = False) -> DecisionStatus:
         """Return the decision for an xid.
 
-        The decision is UNKNOWN for an xid that the coordinator has not received. That does not mean
-        Cancel, because a delayed request may still start the transaction. With `cancel_if_unknown`
-        the coordinator durably cancels the xid first, and rejects such a request later. Raises
-        NotAllowed unless the token is that of the initiator or of a participant.
+        Args:
+            xid: the transaction's id.
+            cancel_if_unknown: if the coordinator has not received the xid, it first cancels the xid
+                durably, and rejects any later request that would start the transaction.
+
+        Returns:
+            The decision, and whether the transaction is settled and closed. The decision is UNKNOWN
+            for an xid that the coordinator has not received. That does not mean Cancel, because a
+            delayed request may still start the transaction.
+
+        Raises:
+            NotAllowed: the token belongs neither to the initiator nor to a participant.
+            CoordinatorUnavailable: no coordinator responded within the request timeout.
         """
         return await self._run(_requests.decision(self._rpc_client, xid, cancel_if_unknown))
 
     async def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
-        """Return the decision for each xid, in the same order, with one request for 1,000 xids.
+        """Return the decisions for many xids, with one request per 1,000 xids.
 
-        The decision is UNKNOWN for an xid that the journal does not contain. It is WITHHELD if the
-        token is neither that of the initiator nor that of a participant of the transaction.
+        Args:
+            xids: the transactions' ids.
+
+        Returns:
+            The decision for each xid, in the same order. It is UNKNOWN for an xid that the journal
+            does not contain, and WITHHELD if the token belongs neither to the initiator nor to a
+            participant of the transaction.
+
+        Raises:
+            CoordinatorUnavailable: no coordinator responded within the request timeout.
         """
         return await self._run(_requests.decisions(self._rpc_client, xids))
 
     async def attempt(self, key: str) -> Attempt:
-        """Return the xid for an operation that may be tried again after it was cancelled.
+        """Return the xid for an idempotency key, so that a cancelled operation can be retried.
 
-        The attempts have the xids `key`, `key~2`, `key~3` and so on. The result is the first
-        attempt that is not cancelled, so at most one attempt is confirmed, even with concurrent
-        callers. It is for blocks, because `execute(key=...)` chooses its attempt itself.
-
-        Before it returns the xid of a new attempt, it waits for the Cancels of the previous one.
+        Use it with `transaction`; `execute(key=...)` chooses its own attempt. The attempts have the
+        xids `key`, `key~2`, `key~3` and so on. Before it returns the xid of a new attempt, the
+        method waits for the Cancels of the previous attempt.
 
         Args:
-            key: the operation's idempotency key, for example "pay-17" for the payment of an order.
+            key: the operation's idempotency key, for example "pay-17" for an order's payment.
+
+        Returns:
+            The first attempt that is not cancelled, so that at most one attempt is confirmed, even
+            with concurrent callers.
 
         Raises:
             ParticipantUnavailable: a Cancel of the previous attempt is stuck, or has not finished
                 within the request timeout. Retry later.
+            InvalidRequest: the key is invalid.
+            CoordinatorUnavailable: no coordinator responded within the request timeout.
         """
         return await self._run(_requests.attempt(self._rpc_client, key))
 
     async def last_xid(self, key: str) -> str:
-        """Return the xid of the last started attempt of an idempotency key; "" if there is none.
+        """Return the xid of the last attempt that was started for an idempotency key.
 
         Unlike `attempt`, it never waits for a Cancel, so it is suitable for a status page.
+
+        Args:
+            key: the operation's idempotency key.
+
+        Returns:
+            The xid, or "" if no attempt was started.
+
+        Raises:
+            InvalidRequest: the key is invalid.
+            CoordinatorUnavailable: no coordinator responded within the request timeout.
         """
         return await self._run(_requests.last_xid(self._rpc_client, key))
 
@@ -353,16 +479,26 @@ class Client(RedirectableClient):
     ) -> ReportResult:
         """Report the result of a pending operation, after its fence has stored that result.
 
-        This changes no row of the participant. Use `Participant.completer`, which does both steps,
-        because a refusal that is only reported leaves the writes of a pivot in place.
+        This changes none of the participant's rows. Use `Participant.completer`, which does both
+        steps, because a refusal that is only reported leaves the writes of a pivot in place.
 
         Args:
-            xid: the transaction.
-            branch_id: the branch.
+            xid: the transaction's id.
+            branch_id: the branch's id.
             operation: "try", "confirm", "cancel" or "deliver".
             ok: the result of a success; for the Try of a tcc branch it may be Reserved.
-            refused: the reason of a refusal.
-            failed: the reason is a technical one; see `Refuse`.
+            refused: the reason for a refusal.
+            failed: marks the refusal as a technical failure, as in `Refuse`.
+
+        Returns:
+            The current decision, and whether the coordinator accepted the report.
+
+        Raises:
+            InvalidRequest: both `ok` and `refused` are given, or another argument is invalid.
+            PayloadError: `ok` cannot be encoded.
+            ParticipantError: `ok` is false, or is Reserved for an operation other than Try.
+            UnknownTransaction: the coordinator has no transaction with this xid.
+            CoordinatorUnavailable: no coordinator responded within the request timeout.
         """
         return await self._run(
             _requests.report(
@@ -371,15 +507,26 @@ class Client(RedirectableClient):
         )
 
     async def actions(self) -> dict[str, set[Kind]]:
-        """Return the kinds of branches that each registered action serves, by PARTICIPANT.ACTION.
+        """Return the registered actions, including those of stopped participants.
 
-        The result includes the actions of stopped participants. Without the scope `viewer`, it has
-        only the actions that the token may name.
+        Returns:
+            The branch kinds that each action serves, by "participant.verb". Without the scope
+            `viewer`, the result has only the actions that the token may use.
+
+        Raises:
+            CoordinatorUnavailable: no coordinator responded within the request timeout.
         """
         return await self._run(_requests.actions(self._rpc_client))
 
     async def ping(self) -> float:
-        """Return the seconds of one round trip. Raises CoordinatorUnavailable."""
+        """Run a health check against a coordinator.
+
+        Returns:
+            The round-trip time in seconds.
+
+        Raises:
+            CoordinatorUnavailable: no coordinator responded, or the coordinator is not ready.
+        """
         return await self._run(_requests.ping(self._rpc_client))
 
     # ------------------------------------------------------------ I/O

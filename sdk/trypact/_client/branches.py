@@ -44,7 +44,7 @@ def tcc(
 
     Args:
         action: "participant.verb", or an Action, which has the payload's type.
-        payload: a dataclass, a model of msgspec, pydantic or protobuf, a dict, list, scalar, bytes
+        payload: a dataclass, a msgspec, pydantic or protobuf model, a dict, list, scalar, bytes
             or None; at most 256 KiB as JSON.
         id: the branch's id, unique in its transaction. The default is the action's verb.
         after: ids of branches whose Try must succeed first.
@@ -55,11 +55,17 @@ def tcc(
         share_result: pass the result of the Try to the branches that name this one in `after`.
             Their handlers read it with `Call.result_of`.
 
-    Raises PayloadError, LimitExceeded or InvalidRequest.
+    Returns:
+        The branch, to pass to `execute`. Nothing is sent until then.
 
-        >>> outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
-        >>> outcome.result("reserve")
-        {'pieces': 2}
+    Raises:
+        PayloadError: the payload cannot be encoded.
+        LimitExceeded: the payload is too large.
+        InvalidRequest: another argument is invalid.
+
+    >>> outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
+    >>> outcome.result("reserve")
+    {'pieces': 2}
     """
     return _branch(Kind.TCC, action, payload, id, after, attempts, retry_for, share_result)
 
@@ -77,16 +83,35 @@ def saga(
 ) -> Branch[ResultT_co]:
     """Return a saga step: Try does the work, Cancel compensates it in reverse order of the steps.
 
-    With `pivot=True`, the step cannot be compensated, so its result decides the transaction. All
-    other tcc and saga branches must come before a pivot, or be saga steps after it, which are
-    retried until they succeed. Only `execute` accepts a pivot.
+    Args:
+        action: "participant.verb", or an Action, which has the payload's type.
+        payload: a dataclass, a msgspec, pydantic or protobuf model, a dict, list, scalar, bytes
+            or None; at most 256 KiB as JSON.
+        id: the branch's id, unique in its transaction. The default is the action's verb.
+        after: ids of branches whose Try must succeed first.
+        attempts: the number of failed Try calls after which the transaction is cancelled. PENDING
+            is not a failure.
+        retry_for: seconds from the first failed call until the transaction is cancelled. Without
+            either limit, the Try is retried until the deadline or its handler's fifth exception.
+        pivot: the step cannot be compensated, so its result decides the transaction. All other tcc
+            and saga branches must come before a pivot, or be saga steps after it, which are retried
+            until they succeed. Neither the pivot nor a step after it can have `attempts` or
+            `retry_for`. Only `execute` accepts a pivot.
+        share_result: pass the result of the Try to the branches that name this one in `after`.
+            Their handlers read it with `Call.result_of`.
 
-    For the other arguments and the errors, see `tcc`.
+    Returns:
+        The branch, to pass to `execute`. Nothing is sent until then.
 
-        >>> flight = saga("inventory.book", {"pieces": 1}, id="flight")
-        >>> hotel = saga("inventory.book", {"pieces": 1}, id="hotel", after=["flight"])
-        >>> str((await client.execute("trip", [flight, hotel])).state)
-        'confirmed'
+    Raises:
+        PayloadError: the payload cannot be encoded.
+        LimitExceeded: the payload is too large.
+        InvalidRequest: another argument is invalid.
+
+    >>> flight = saga("inventory.book", {"pieces": 1}, id="flight")
+    >>> hotel = saga("inventory.book", {"pieces": 1}, id="hotel", after=["flight"])
+    >>> str((await client.execute("trip", [flight, hotel])).state)
+    'confirmed'
     """
     return _branch(Kind.SAGA, action, payload, id, after, attempts, retry_for, share_result, pivot)
 
@@ -104,26 +129,32 @@ def message(
     """Return a message, delivered after the decision and retried until it is acknowledged.
 
     Args:
-        action: "participant.verb", or an Action, which has the payload's type. Give either an
+        action: "participant.verb", or an Action, which has the payload's type. Pass either an
             action or a topic.
         topic: for example "order.paid". The message is delivered to all participants that are
             subscribed when the coordinator accepts the message.
-        payload: a dataclass, a model of msgspec, pydantic or protobuf, a dict, list, scalar, bytes
+        payload: a dataclass, a msgspec, pydantic or protobuf model, a dict, list, scalar, bytes
             or None; at most 256 KiB as JSON.
         id: the branch's id, unique in its transaction. The default is the action's verb.
         after: ids of branches that must be done first.
         on: the decision after which it is delivered: "confirm", "cancel" or "any".
         delay: seconds between the decision and the first delivery.
 
-    Raises PayloadError, LimitExceeded or InvalidRequest.
+    Returns:
+        The branch, to pass to `execute`. Nothing is sent until then.
 
-        >>> stock = tcc("inventory.reserve", {"pieces": 2}, id="stock")
-        >>> points = message("member.add_points", {"points": 30}, after=["stock"])
-        >>> (await client.execute("order", [stock, points])).confirmed
-        True
+    Raises:
+        PayloadError: the payload cannot be encoded.
+        LimitExceeded: the payload is too large.
+        InvalidRequest: another argument is invalid.
+
+    >>> stock = tcc("inventory.reserve", {"pieces": 2}, id="stock")
+    >>> points = message("member.add_points", {"points": 30}, after=["stock"])
+    >>> (await client.execute("order", [stock, points])).confirmed
+    True
     """
     if bool(topic) == bool(action):
-        raise InvalidRequest("message: needs either an action or a topic")
+        raise InvalidRequest("a message needs either an action or a topic, but not both")
     require_text("topic", topic)
     branch = _branch(Kind.MESSAGE, action, payload, id, after, on=on, delay=delay)
     return replace(branch, topic=topic) if topic else branch
@@ -142,16 +173,29 @@ def notice(
 ) -> Branch:
     """Return a notice, delivered after the decision with a limited number of retries.
 
-    For the other arguments and the errors, see `message`.
-
     Args:
+        action: "participant.verb", or an Action, which has the payload's type.
+        payload: a dataclass, a msgspec, pydantic or protobuf model, a dict, list, scalar, bytes
+            or None; at most 256 KiB as JSON.
+        id: the branch's id, unique in its transaction. The default is the action's verb.
+        after: ids of branches that must be done first.
+        on: the decision after which it is delivered: "confirm", "cancel" or "any".
+        delay: seconds between the decision and the first delivery.
         attempts: the maximum number of delivery attempts. With 0, only `retry_for` limits them, or
             the coordinator's default if `retry_for` is 0 too.
         retry_for: how many seconds after the first failure to keep retrying; 0 for no time limit.
 
-        >>> sorry = notice("notification.send", {"text": "sold out"}, on="cancel")
-        >>> (await client.execute("order", [sorry])).branch("send").state is BranchState.NOT_NEEDED
-        True
+    Returns:
+        The branch, to pass to `execute`. Nothing is sent until then.
+
+    Raises:
+        PayloadError: the payload cannot be encoded.
+        LimitExceeded: the payload is too large.
+        InvalidRequest: another argument is invalid.
+
+    >>> sorry = notice("notification.send", {"text": "sold out"}, on="cancel")
+    >>> (await client.execute("order", [sorry])).branch("send").state is BranchState.NOT_NEEDED
+    True
     """
     return _branch(Kind.NOTICE, action, payload, id, after, attempts, retry_for, on=on, delay=delay)
 
@@ -172,7 +216,7 @@ def _branch(
     """Return a branch of any kind; see the functions above for the arguments."""
     name = action.name if isinstance(action, Action) else action
     if isinstance(after, str):
-        raise InvalidRequest(f"after: {after!r} is one string; allowed: a list of branch ids")
+        raise InvalidRequest(f"after must be a list of branch ids, got the string {after!r}")
     for field, text in (("action", name), ("id", id), *(("after", one) for one in after)):
         require_text(field, text)
     if (delay, retry_for, attempts) != _NO_DELAY_NO_BUDGET:
@@ -203,7 +247,7 @@ def _check_numbers(delay: float, retry_for: float, attempts: int) -> None:
     require_number("retry_for", retry_for, 0, TIMEOUT_MS_MAX / 1000, "seconds")
     require_number("attempts", attempts, 0, ATTEMPTS_MAX)
     if not isinstance(attempts, int):
-        raise InvalidRequest(f"attempts: is {attempts!r}; allowed: a whole number")
+        raise InvalidRequest(f"attempts must be an integer, got {attempts!r}")
 
 
 def parse_enum(words: Any, field: str, value: Any) -> Any:
@@ -212,7 +256,7 @@ def parse_enum(words: Any, field: str, value: Any) -> Any:
         return words(value)
     except ValueError:
         allowed = ", ".join(str(word) for word in words)
-        raise InvalidRequest(f"{field}: is {value!r}; allowed: {allowed}") from None
+        raise InvalidRequest(f"{field} must be one of {allowed}, got {value!r}") from None
 
 
 def with_ids(
@@ -240,17 +284,19 @@ def with_ids(
 
 def as_tuple(branches: Any) -> tuple[Branch, ...]:
     """Return the items of an argument `branches`. Raises InvalidRequest."""
-    made = "what tcc(), saga(), message() and notice() return"
+    makers = "tcc(), saga(), message() or notice()"
     if not isinstance(branches, list | tuple) and (
         isinstance(branches, str | bytes | Mapping) or not isinstance(branches, Iterable)
     ):
         kind = type(branches).__name__
-        raise InvalidRequest(f"branches: is one {kind}; allowed: a list of {made}")
+        raise InvalidRequest(
+            f"branches must be a list of values from {makers}, got a single {kind}"
+        )
     listed = tuple(branches)
     for number, branch in enumerate(listed):
         if not isinstance(branch, Branch):
             kind = type(branch).__name__
-            raise InvalidRequest(f"branches: item {number} is a {kind}; allowed: {made}")
+            raise InvalidRequest(f"branches[{number}] must be a value from {makers}, got {kind}")
     return listed
 
 

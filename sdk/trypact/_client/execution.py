@@ -94,7 +94,7 @@ class Execution:
         )
         if key is not None:
             if xid is not None:
-                raise errors.InvalidRequest("key, xid: both are given; allowed: one of them")
+                raise errors.InvalidRequest("pass either key or xid, not both")
             requests.check_key(key)
             # Most keys are new, so the first attempt is sent without a search for the current one.
             request.begin.xid = key
@@ -124,12 +124,13 @@ class Execution:
         """Run a transaction that is confirmed if and only if the function's rows commit."""
         if commits is None:
             raise errors.InvalidRequest(
-                "store: this client has no participant; create it with `participant=`, whose fence "
-                "is in the database of your rows"
+                "store requires a client with a participant; create the client with "
+                "`participant=`, whose fence must be in the same database as your rows"
             )
         if self._until == initiator_pb2.WAIT_UNTIL_BEGUN:
             raise errors.InvalidRequest(
-                "wait_until: is begun, but `store` waits for all Tries; allowed: decided, settled"
+                "wait_until must be 'decided' or 'settled' because `store` waits for all Tries, "
+                "got 'begun'"
             )
         local = commits.prepare(function, in_callers_thread=self._io.is_blocking)
         pivot = await self._in_fence(

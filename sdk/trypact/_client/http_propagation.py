@@ -17,7 +17,7 @@ from trypact._client.propagation import (
 from trypact.errors import InvalidRequest
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
-_ALLOWED = 'a list of base URLs without a query or a wildcard, such as ["http://account:8000"]'
+_URL_FORM = 'without a query or a wildcard, such as "http://account:8000"'
 
 
 class Request(NamedTuple):
@@ -58,7 +58,7 @@ class Propagation:
     def __init__(self, services: Iterable[object]) -> None:
         urls = [] if isinstance(services, str) else list(map(str, services))
         if not urls:
-            raise InvalidRequest(f"to: is empty or a single string; allowed: {_ALLOWED}")
+            raise InvalidRequest(f"`to` must be a non-empty list of base URLs {_URL_FORM}")
         self._services = [_service_at(url, index) for index, url in enumerate(urls)]
 
     async def prepare(self, request: Request) -> CallState | None:
@@ -104,7 +104,7 @@ def _service_at(url: str, index: int) -> _Address:
         if scheme in _DEFAULT_PORTS and host and host.isascii() and set(url).isdisjoint("?#* "):
             return address
     # Without the URL, which may contain a password.
-    raise InvalidRequest(f"to[{index}]: is not the base URL of a service; allowed: {_ALLOWED}")
+    raise InvalidRequest(f"to[{index}] must be a service's base URL {_URL_FORM}")
 
 
 def _call_in(request: Request) -> CallState | None:

@@ -81,7 +81,7 @@ class BranchRegistrar:
         """Enter the block's context managers. Raises InvalidRequest if entered before."""
         if self._entered is not None:
             raise errors.InvalidRequest(
-                f"transaction {self.xid}: its block was entered before; open a new transaction"
+                f"the block of transaction {self.xid} was already entered; open a new transaction"
             )
         self._entered = True
         with ExitStack() as stack:
@@ -116,7 +116,12 @@ class BranchRegistrar:
         """Add participants or actions to the block's `requires`, if only some orders need them.
 
         Call it before, and outside of, any circuit breaker or thread that could skip the call.
-        Raises InvalidRequest outside of the block.
+
+        Args:
+            *names: participants, such as "account", or actions, such as "account.debit".
+
+        Raises:
+            InvalidRequest: it is called outside of the block, or a name is not a string.
         """
         self._require_open("require")
         self._context.require(names)
@@ -134,7 +139,7 @@ class BranchRegistrar:
             branch = replace(branch, kind=parse_enum(Kind, "kind", kind))
         if branch.is_delivery:
             raise errors.InvalidRequest(
-                f"kind: a {kind} has no Try; use the transaction's {kind}()"
+                f"kind must be tcc or saga because a {kind} has no Try; use tx.{kind}()"
             )
         branch = self._with_id(branch)
         # Set here, because the steps below do not run if the caller never awaits them.
@@ -190,7 +195,7 @@ class BranchRegistrar:
         if not self._entered:
             when = "has not begun" if self._entered is None else "has ended"
             raise errors.InvalidRequest(
-                f"transaction {self.xid}: its block {when}; use {what} inside the block"
+                f"the block of transaction {self.xid} {when}; use {what} inside the block"
             )
 
     def _end(self, error: BaseException | None) -> RpcSteps[None]:
@@ -288,7 +293,8 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
     def outcome(self) -> Outcome:
         """The outcome, after the end of the block.
 
-        Raises NotDecided inside the block, and for a transaction without branches.
+        Raises:
+            NotDecided: the block has not ended, or had no branches.
         """
         if self._outcome is None:
             raise errors.NotDecided(
@@ -307,15 +313,34 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
         on: DeliverOn | str = DeliverOn.CONFIRM,
         delay: float = 0.0,
     ) -> BranchIdT:
-        """Add a message that is delivered after the decision; return its branch id.
+        """Add a message, which is delivered after the decision and retried until acknowledged.
 
-        Takes the same arguments as `trypact.message`. In an `async with` block, await it.
+        In an `async with` block, await it.
 
         The coordinator stores a message with `on="cancel"` or `on="any"` at once, so that neither a
         crash nor a refusal can lose it. The branches in its `after` must then exist. Other messages
         are sent with the commit.
 
-        Raises the errors of `try_` if a message that is stored at once is rejected.
+        Args:
+            action: "participant.verb", or an Action, which has the payload's type. Pass either an
+                action or a topic.
+            payload: a dataclass, a msgspec, pydantic or protobuf model, a dict, list, scalar, bytes
+                or None; at most 256 KiB as JSON.
+            topic: for example "order.paid". The message is delivered to all participants that are
+                subscribed when the coordinator accepts the message.
+            id: the branch's id, unique in its transaction. The default is the action's verb.
+            after: ids of branches that must be done first.
+            on: the decision after which it is delivered: "confirm", "cancel" or "any".
+            delay: seconds between the decision and the first delivery.
+
+        Returns:
+            The branch's id.
+
+        Raises:
+            PayloadError: the payload cannot be encoded.
+            InvalidRequest: an argument is invalid or too large, or the block is not open.
+            BranchConflict: the id is already used in this transaction.
+            TrypactError: a message that is stored at once can raise the same errors as `try_`.
         """
         return self._add_delivery(
             message(action, payload, topic=topic, id=id, after=after, on=on, delay=delay)
@@ -333,10 +358,34 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
         attempts: int = 0,
         retry_for: float = 0.0,
     ) -> BranchIdT:
-        """Add a notice that is delivered after the decision; return its branch id.
+        """Add a notice, which is delivered after the decision with a limited number of retries.
 
-        Takes the same arguments as `trypact.notice`. See `message` for when it is sent to the
-        coordinator.
+        In an `async with` block, await it.
+
+        The coordinator stores a notice with `on="cancel"` or `on="any"` at once, so that neither a
+        crash nor a refusal can lose it. The branches in its `after` must then exist. Other notices
+        are sent with the commit.
+
+        Args:
+            action: "participant.verb", or an Action, which has the payload's type.
+            payload: a dataclass, a msgspec, pydantic or protobuf model, a dict, list, scalar, bytes
+                or None; at most 256 KiB as JSON.
+            id: the branch's id, unique in its transaction. The default is the action's verb.
+            after: ids of branches that must be done first.
+            on: the decision after which it is delivered: "confirm", "cancel" or "any".
+            delay: seconds between the decision and the first delivery.
+            attempts: the maximum number of delivery attempts. With 0, only `retry_for` limits them,
+                or the coordinator's default if `retry_for` is 0 too.
+            retry_for: seconds after the first failure to keep retrying; 0 for no time limit.
+
+        Returns:
+            The branch's id.
+
+        Raises:
+            PayloadError: the payload cannot be encoded.
+            InvalidRequest: an argument is invalid or too large, or the block is not open.
+            BranchConflict: the id is already used in this transaction.
+            TrypactError: a notice that is stored at once can raise the same errors as `try_`.
         """
         return self._add_delivery(
             notice(

@@ -19,7 +19,7 @@ class DecisionStatus(NamedTuple):
 
 
 class Attempt(NamedTuple):
-    """The current attempt of an operation that can be tried again after a Cancel.
+    """The current attempt of an operation that can be retried after a Cancel.
 
     >>> _ = await client.decision("order-51", cancel_if_unknown=True)
     >>> await client.attempt("order-51")

@@ -27,7 +27,7 @@ class OutgoingCall:
     """The headers and the status of a call to a service that joins the transaction.
 
     `begin` and `Transaction.outgoing` return it. Unless the call is optional, the block commits
-    only if the call has succeeded and its service has joined. To repeat the call, use
+    only if the call has succeeded and its service has joined. To retry the call, use
     `write_headers` for each request: the service then adds the same branches.
 
     >>> async with client.transaction("order", xid="order-41", requires=["inventory"]):
@@ -51,8 +51,8 @@ class OutgoingCall:
             return
         if not _is_id(name.rpartition("/")[2]):
             raise InvalidRequest(
-                f"name: is {name!r}; allowed: visible ASCII after the last slash, such as "
-                "'inventory/reserve'"
+                "name must have only visible ASCII characters after its last slash, such as "
+                f"'inventory/reserve', got {name!r}"
             )
         # A worker thread has no current transaction, and passes that of its block.
         if scope.transaction not in (transaction, None):
@@ -64,15 +64,22 @@ class OutgoingCall:
     async def begin(cls, name: str = "call", *, description: str = "") -> Self:
         """Begin a call in the current transaction. Outside of one, the call carries nothing.
 
-        Begin it outside of the client's retries, so that they are one call.
+        Begin it outside of the HTTP or gRPC client's retry loop, so that all retries count as one
+        call. Use `begin` with an asynchronous client, and `begin_sync` with a blocking client.
 
         Args:
             name: the called method, "inventory/reserve". The last part becomes the call's id, with
                 a number if an earlier call has the same name.
             description: replaces the name in errors: "POST /reservations".
 
-        Raises NoTransaction in a participant's handler, InvalidRequest if the initiator's block has
-        no `requires` or has ended, and the errors of beginning the transaction.
+        Returns:
+            The call. Send its `headers`, and pass the response's status to its `set_status`.
+
+        Raises:
+            NoTransaction: it is called in a participant's handler.
+            InvalidRequest: the name is invalid, the initiator's block has no `requires` or has
+                ended, or `begin_sync` has to start a transaction that a `Client` opened.
+            TrypactError: the transaction could not be started on the coordinator.
         """
         transaction = current_scope().transaction
         call = cls(transaction, name, description)
@@ -82,7 +89,25 @@ class OutgoingCall:
 
     @classmethod
     def begin_sync(cls, name: str = "call", *, description: str = "") -> Self:
-        """Begin a call of a synchronous client; see `begin`."""
+        """Begin a call in the current transaction. Outside of one, the call carries nothing.
+
+        Begin it outside of the HTTP or gRPC client's retry loop, so that all retries count as one
+        call. Use `begin` with an asynchronous client, and `begin_sync` with a blocking client.
+
+        Args:
+            name: the called method, "inventory/reserve". The last part becomes the call's id, with
+                a number if an earlier call has the same name.
+            description: replaces the name in errors: "POST /reservations".
+
+        Returns:
+            The call. Send its `headers`, and pass the response's status to its `set_status`.
+
+        Raises:
+            NoTransaction: it is called in a participant's handler.
+            InvalidRequest: the name is invalid, the initiator's block has no `requires` or has
+                ended, or `begin_sync` has to start a transaction that a `Client` opened.
+            TrypactError: the transaction could not be started on the coordinator.
+        """
         transaction = current_scope().transaction
         call = cls(transaction, name, description)
         if transaction is not None and inspect.iscoroutine(begun := _begin(transaction)):
@@ -107,10 +132,11 @@ class OutgoingCall:
         """Add the call's headers to those of a request, in place of any others of trypact.
 
         A service may have copied such headers from its incoming request. They are removed even
-        outside of a transaction, so that the incoming call cannot travel on. The call then needs a
-        status for this request, even if an earlier request has had one.
+        outside of a transaction, so that the incoming call is not forwarded. The call then needs a
+        status for this request, even if an earlier request had a status.
 
-        Raises InvalidRequest after the end of the block.
+        Raises:
+            InvalidRequest: the transaction's block has ended.
         """
         if self._transaction is not None:
             self._transaction.start_request(self._state)
@@ -120,8 +146,8 @@ class OutgoingCall:
     def set_status(self, status: int | grpc.StatusCode) -> None:
         """Record the HTTP or gRPC status of the response, after its body has arrived.
 
-        The last status counts, and one below 400 is a success. Record no status if a fallback
-        replaces the response, and 0 if its body has broken off after you have recorded a status.
+        The last status counts, and a status below 400 is a success. Record no status if a fallback
+        replaces the response, and 0 if reading the body fails after you have recorded a status.
         """
         self._state.status = status.name if isinstance(status, grpc.StatusCode) else int(status)
 
@@ -164,7 +190,7 @@ def outside() -> AbstractContextManager[None]:
 
 
 def call_id(id: str) -> AbstractContextManager[None]:  # noqa: A002
-    """Return a context whose calls have one id, so that they are one call and its repetitions.
+    """Return a context whose calls have one id, so that they count as one call and its retries.
 
     The service adds its branches once, however often the call arrives. Also give a call an id if
     its position among the calls of the same name can differ between two runs. After a
@@ -181,7 +207,7 @@ def call_id(id: str) -> AbstractContextManager[None]:  # noqa: A002
     ['points', 'points']
     """
     if not isinstance(id, str) or not _is_id(id):
-        raise InvalidRequest(f"id: is {id!r}; allowed: visible ASCII without a slash")
+        raise InvalidRequest(f"id must be visible ASCII without a slash, got {id!r}")
     return _ChangedScope(explicit_id=ExplicitId(id))
 
 
@@ -211,8 +237,8 @@ def _register(transaction: TransactionContext, scope: Scope, method: str, name: 
     if explicit.call is not None and explicit.call.has_succeeded:
         transaction.reject_call(
             explicit.call.id,
-            f"call_id: the call {explicit.value!r} has succeeded, and a further call in its "
-            "context would count as a repetition; allowed: a context and an id for each call",
+            f"the call {explicit.value!r} has succeeded, and a further call in its call_id context "
+            "would count as a retry; give each call its own context and id",
         )
     explicit.call = transaction.register_call(
         method, explicit.value, name=name, is_optional=scope.is_optional

@@ -156,8 +156,8 @@ class TransactionContext:
         names = list(required)
         if isinstance(required, str) or not all(isinstance(name, str) for name in names):
             raise InvalidRequest(
-                f"requires: is {required!r}; allowed: names of participants or actions, as in "
-                '`requires=["account"]` or `tx.require("account.debit")`'
+                "requires must list participant or action names, as in "
+                f'`requires=["account"]` or `tx.require("account.debit")`, got {required!r}'
             )
         self.requires.update(names)
         self.lacks_declaration = False
@@ -239,8 +239,8 @@ class TransactionContext:
             call_id = self._prefix + _digest(call_id)
         if len(call_id) > CALL_ID_BYTES_MAX:
             raise InvalidRequest(
-                f"the call of {name} in transaction {self.xid} is nested too deeply; allowed: a "
-                f"call id of at most {CALL_ID_BYTES_MAX} bytes, not {call_id!r}"
+                f"the call of {name} in transaction {self.xid} is nested too deeply; its "
+                f"call id must be at most {CALL_ID_BYTES_MAX} bytes, got {call_id!r}"
             )
         if self.lacks_declaration:
             self.reject_call(
@@ -265,7 +265,7 @@ class TransactionContext:
     def _require_open(self, name: str) -> None:
         if self.has_ended:
             raise InvalidRequest(
-                f"transaction {self.xid}: its block has ended; make the call of {name} inside "
+                f"the block of transaction {self.xid} has ended; make the call of {name} inside "
                 "the block, or inside `trypact.outside()` if it needs no transaction"
             )
 
@@ -274,8 +274,8 @@ class TransactionContext:
         # The coordinator would take an equal branch of the second call for a repetition.
         if call_id in self._ids and self._explicit_calls.get(call_id) != method:
             raise InvalidRequest(
-                f"call_id: {explicit_id!r} is in use in transaction {self.xid}, and the call of "
-                f"{method} is no repetition; allowed: an id for each call"
+                f"call_id {explicit_id!r} is in use in transaction {self.xid}, and the call of "
+                f"{method} is not a retry; give each call its own id"
             )
         self._explicit_calls[call_id] = method
         return call_id
@@ -388,8 +388,8 @@ def extract(metadata: Metadata | None) -> TransactionContext | None:
         return None
     if not call_id:
         raise InvalidRequest(
-            f"metadata: {XID_KEY} is {xid!r} without a {CALL_ID_KEY}; allowed: both or none, the "
-            "second unique for each call of the transaction"
+            f"the metadata has {XID_KEY} {xid!r} but no {CALL_ID_KEY}; send both or neither, with "
+            f"a different {CALL_ID_KEY} for each call in the transaction"
         )
     secret = str(found.get(SECRET_KEY, ""))
     return TransactionContext(str(xid), str(call_id), secret, str(found.get(RUN_ID_KEY, "")))

@@ -54,10 +54,12 @@ def build_begin(
 def _require_texts(field: str, texts: Any) -> None:
     """Raise InvalidRequest unless the value is None or a dict of strings."""
     if texts is not None and not isinstance(texts, Mapping):
-        raise errors.InvalidRequest(f"{field}: is {texts!r}; allowed: a dict of strings")
+        raise errors.InvalidRequest(f"{field} must be a dict of strings, got {texts!r}")
     for key, value in (texts or {}).items():
         if not isinstance(key, str) or not isinstance(value, str):
-            raise errors.InvalidRequest(f"{field}: {key!r}: {value!r}; allowed: strings")
+            raise errors.InvalidRequest(
+                f"{field} must have string keys and values, got {key!r}: {value!r}"
+            )
         require_text(field, key)
         require_text(f"{field}[{key}]", value)
 
@@ -110,7 +112,7 @@ def decision(rpc_client: RpcClient, xid: str, cancel_if_unknown: bool) -> RpcSte
 def decisions(rpc_client: RpcClient, xids: Sequence[str]) -> RpcSteps[list[DecisionStatus]]:
     """Return the decision for each xid."""
     if isinstance(xids, str):
-        raise errors.InvalidRequest("xids: is a string; allowed: a list of strings")
+        raise errors.InvalidRequest("xids must be a list of strings, got a single string")
     for xid in xids:
         require_text("xids", xid)
     statuses: list[DecisionStatus] = []
@@ -130,15 +132,15 @@ def check_key(key: str) -> None:
     """Raise InvalidRequest unless a value can name the attempts of an operation."""
     require_text("key", key)
     if re.search(r"~\d+$", key):
-        problem = f"{key!r} is the xid of an attempt; allowed: a key that does not end in ~NUMBER"
+        problem = f"must not end in ~NUMBER, which marks the xid of an attempt, got {key!r}"
     elif not re.fullmatch(f"[!-~]{{1,{OPERATION_KEY_BYTES_MAX}}}", key):
         problem = (
-            f"is {key!r:.200}; allowed: 1 to {OPERATION_KEY_BYTES_MAX} visible ASCII characters "
-            "(no spaces, no line breaks)"
+            f"must be 1 to {OPERATION_KEY_BYTES_MAX} visible ASCII characters (no spaces, no line "
+            f"breaks), got {key!r:.200}"
         )
     else:
         return
-    raise errors.InvalidRequest(f"key: {problem}", (errors.FieldViolation("key", problem),))
+    raise errors.InvalidRequest(f"key {problem}", (errors.FieldViolation("key", problem),))
 
 
 def attempt(
@@ -234,7 +236,7 @@ def report(
             refused=transaction_pb2.Answer.Refused(reason=shorten(refused), failed=failed)
         )
     else:
-        raise errors.InvalidRequest("ok, refused: both are given; allowed: one of them")
+        raise errors.InvalidRequest("pass either ok or refused, not both")
     request = initiator_pb2.ReportBranchRequest(
         xid=xid, branch_id=branch_id, operation=reported.wire, answer=answer
     )

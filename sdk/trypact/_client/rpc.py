@@ -68,7 +68,8 @@ def connect(
         return channel_class(connector, address)
     except OSError as error:
         raise errors.InvalidRequest(
-            f"TRYPACT_CA, TRYPACT_CLIENT_CERT and TRYPACT_CLIENT_KEY: {error}; allowed: PEM files"
+            "TRYPACT_CA, TRYPACT_CLIENT_CERT and TRYPACT_CLIENT_KEY must name valid PEM files: "
+            f"{error}"
         ) from error
 
 
@@ -511,7 +512,7 @@ def failure_of(
 def failure_from_error(error: Any) -> RpcFailure:
     """Return the failure for any exception of a synchronous or an asynchronous call."""
     if isinstance(error, TokenFileUnreadable):  # the request was not sent
-        message = f"TRYPACT_TOKEN_FILE: {error}; allowed: a readable file"
+        message = f"TRYPACT_TOKEN_FILE must name a readable file: {error}"
         return RpcFailure("INVALID_ARGUMENT", message, errors.InvalidRequest.code)
     if not isinstance(error, grpc.RpcError):  # the request may have been sent
         return RpcFailure("INTERNAL", f"{type(error).__name__}: {error}")

@@ -66,21 +66,36 @@ class _Block(BranchRegistrar):
     ) -> Coroutine[Any, Any, Any]:
         """Register a branch durably, call its Try, and return the participant's result.
 
+        By default, branches are named after their verb in call order: "reserve", "reserve-2" and so
+        on. Pass an `id` if that order can differ when the block is retried.
+
+        Each Try must finish inside the block, which otherwise rolls back with TryUnsettled. With a
+        `Client`, await it there.
+
         Args:
-            action: "participant.verb", or an Action, which has the types of payload and result.
+            action: "participant.verb", or an Action, which has the payload and result types.
             payload: the request for the participant.
-            returns: the type of the result if `action` is a name; plain JSON values if not given.
-            **options: `kind` is "tcc" (the default) or "saga". For a saga step, `after` names the
-                steps that are compensated after it. For `id`, `attempts`, `retry_for` and
-                `share_result`, see `trypact.tcc`.
+            returns: the result type if `action` is a name; plain JSON values if not given.
+            **options: `kind` is "tcc" (the default) or "saga". `id` is the branch's id. For a saga
+                step, `after` names the steps that are compensated after it. `attempts` (failed
+                calls) and `retry_for` (seconds) limit the retries, after which the transaction is
+                cancelled. `share_result` passes the result to branches that name this one in
+                `after`.
 
-        By default, branches are named after their verb in the order of the calls: "reserve",
-        "reserve-2" and so on. Give an `id` if that order can differ in a repeated run.
+        Returns:
+            The decoded result of the Try.
 
-        Raises BranchRefused if a participant refuses, TransactionCancelled if the transaction was
-        cancelled for another reason, such as its deadline or a branch's budget, XidConflict if an
-        earlier run made different Tries, and OutcomeUnknown if the result did not arrive. Await it
-        inside the block: a Try without a result rolls the transaction back with TryUnsettled.
+        Raises:
+            BranchRefused: a participant refused, so the transaction is being cancelled.
+            TransactionCancelled: the transaction was cancelled for another reason, such as its
+                deadline or a branch's retry budget.
+            OutcomeUnknown: the result did not arrive in time.
+            XidConflict: an earlier run made different Tries, or the id is already used.
+            Overloaded: the coordinator is overloaded and did not add the branch.
+            CoordinatorUnavailable: no coordinator responded, and the transaction was not started.
+            PayloadError: the payload cannot be encoded, or the result does not fit its type.
+            RequestRefused: the request was rejected for another reason, such as an invalid
+                argument, an unknown action or an unavailable participant.
         """
         return self._run(self._try(action, payload, returns, **options))
 
@@ -88,18 +103,34 @@ class _Block(BranchRegistrar):
         """Begin a call to a service that joins this transaction, as `OutgoingCall.begin` does.
 
         Pass the response's status to `set_status`; the block does not commit without it. The
-        modules of `trypact.contrib` do both automatically for gRPC, httpx and requests.
+        `trypact.contrib` modules do both automatically for gRPC, httpx and requests.
 
             call = await tx.outgoing("inventory/reserve")
             response = await http.post(url, json=request, headers=call.headers)
             call.set_status(response.status_code)
+
+        Args:
+            name: the called method, "inventory/reserve". The last part becomes the call's id, with
+                a number if an earlier call has the same name.
+
+        Returns:
+            The call, with the headers to send.
+
+        Raises:
+            InvalidRequest: the name is invalid, the block is not open, or the initiator's block has
+                no `requires`.
+            NoTransaction: it is called in a participant's handler.
+            TrypactError: the transaction could not be started on the coordinator.
         """
         call: OutgoingCall = await self._run(self._outgoing(name))
         return call
 
 
 class Transaction(_Block, InitiatedTransaction[Coroutine[Any, Any, str]]):
-    """An interactive transaction; see `Client.transaction`.
+    """An interactive transaction, which `Client.transaction` returns.
+
+    Inside the block, `try_` adds a branch and returns its result. The end of the block commits the
+    transaction, and an exception rolls it back.
 
     >>> async with client.transaction("order", timeout=10.0) as tx:
     ...     held = await tx.try_("inventory.reserve", {"pieces": 2})
@@ -121,7 +152,10 @@ class Transaction(_Block, InitiatedTransaction[Coroutine[Any, Any, str]]):
 
 
 class JoinedTransaction(_Block, JoinedTransactionBase):
-    """The joined transaction of an incoming call; see `Client.joined`.
+    """The transaction of an incoming call, which `Client.joined` returns.
+
+    Inside the block, `try_` adds a branch to the caller's transaction. The end of the block reports
+    that the call has finished, and only the initiator commits.
 
     >>> async def reserve(request, context):
     ...     async with client.joined(context.invocation_metadata()) as tx:

@@ -16,8 +16,8 @@ def encode_reason(code: str, text: str) -> str:
     """Return the reason with this code and text. Raises ValueError for an invalid code."""
     if not _CODE.fullmatch(code):
         raise ValueError(
-            f"code: {code!r}; allowed: 1 to {REFUSAL_CODE_CHARACTERS_MAX} ASCII letters, digits, "
-            "'_', '.' and '-', such as 'out_of_stock'"
+            f"a refusal's code must be 1 to {REFUSAL_CODE_CHARACTERS_MAX} ASCII letters, digits, "
+            f"'_', '.' and '-', such as 'out_of_stock', got {code!r}"
         )
     return code + _SEPARATOR + text if text else code
 

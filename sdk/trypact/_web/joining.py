@@ -53,17 +53,22 @@ class Joins:
         """Run a view in its caller's transaction, which it receives if it has a parameter `tx`.
 
         The call fails if the view raises an exception or returns a status of 400 or more. A request
-        without a transaction raises NoTransaction. For `requires`, see `Client.joined`.
+        without a transaction raises NoTransaction.
 
-        Raises TypeError for a class or a generator, whose work would follow the end of the call.
+        Args:
+            view: a view function or method, sync or async.
+            requires: the participants or actions that need a branch within this call.
+
+        Raises:
+            TypeError: the view is a class or a generator, which would work after the call ends.
         """
         if view is None:
             return functools.partial(self, requires=requires)
         is_generator = inspect.isgeneratorfunction(view) or inspect.isasyncgenfunction(view)
         if is_generator or inspect.isclass(view):
             raise TypeError(
-                f"joins: {view!r} would do its work after the end of the call; allowed: a function "
-                "or a method that returns its response"
+                f"joins cannot decorate {view!r}, which would do its work after the call has "
+                "ended; decorate a function or a method that returns its response"
             )
         signature = _signature_of(view)
         joined = self._wrap(view, requires, takes_tx=_PARAMETER in signature.parameters)
@@ -101,8 +106,8 @@ class Joins:
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError(
-                f"joins: the view has returned {result.__qualname__}() without running it; put "
-                "the decorator directly above that `async def`"
+                f"the view returned {result.__qualname__}() without running it; put the `joins` "
+                "decorator directly above that `async def`"
             )
         status = self.status_of(result, arguments)
         if status is not None and status >= HTTPStatus.BAD_REQUEST:

@@ -45,7 +45,7 @@ class Service:
         observer: TransactionObserver | None = None,
     ) -> None:
         if not isinstance(serve, bool):
-            raise InvalidRequest(f"serve: is {serve!r}; allowed: True or False")
+            raise InvalidRequest(f"serve must be True or False, got {serve!r}")
         self._coordinator = coordinator or os.environ.get("TRYPACT_SERVER") or "127.0.0.1:7000"
         self._addresses = Addresses(
             listen or os.environ.get("TRYPACT_PARTICIPANT_LISTEN") or "127.0.0.1:0",
@@ -68,7 +68,9 @@ class Service:
         self.participants[:] = participants
         for each in self.participants:
             if not isinstance(each, Participant):
-                raise InvalidRequest(f"participants: has {each!r}; allowed: trypact.Participant")
+                raise InvalidRequest(
+                    f"participants must contain only trypact.Participant objects, got {each!r}"
+                )
         if len(committing := _committing(self.participants)) == 1:
             committing[0].local_commits()
 
@@ -151,13 +153,13 @@ class _OwnParticipant:
         committing = _committing(self._participants)
         if not committing:
             raise InvalidRequest(
-                "store: needs a participant with a fence of SQLAlchemy or Django in your "
-                "database; add it to the participants of the application"
+                "store requires a participant with a SQLAlchemy or Django fence in your "
+                "database; add it to the application's participants"
             )
         if len(committing) > 1:
             raise InvalidRequest(
-                f"store: could use the fence of each of {_names(committing)}; choose it with a "
-                "client of your own, Client(..., participant=...) or SyncClient"
+                f"store could use the fence of any of {_names(committing)}; choose one by "
+                "creating your own Client or SyncClient with `participant=`"
             )
         return committing[0].local_commits()
 

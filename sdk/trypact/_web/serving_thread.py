@@ -57,12 +57,12 @@ class ServingThread:
                 return
             raise InvalidRequest(
                 "the participants were started before this process was forked, which gRPC does not "
-                "survive; allowed: a start in each worker, after the fork"
+                "support; start them in each worker, after the fork"
             )
         if are_threads_greenlets():
             raise InvalidRequest(
-                "gevent has patched this process, but participants need threads; allowed: other "
-                "workers, such as gunicorn's sync or gthread, or a separate process; see "
+                "gevent has patched this process, but participants need threads; use another "
+                "worker type, such as gunicorn's sync or gthread, or a separate process; see "
                 "docs/how-to/frameworks.md#a-separate-process"
             )
         started: Future[None] = Future()

@@ -51,7 +51,7 @@ def joins(
     kind: Kind | str = Kind.TCC,
     required: bool = True,
 ) -> Callable[[MethodT], MethodT]:
-    """Make a method of a gRPC service a branch of its caller's transaction.
+    """Make a gRPC service method a branch of its caller's transaction.
 
         class Inventory(InventoryServicer):
             @trypact.joins(client, RESERVE)
@@ -61,6 +61,9 @@ def joins(
     and the result of Try is the response. A call without a transaction is rejected, because its
     caller may have lost the transaction, and no rollback would undo the method's writes.
 
+    The caller gets a TrypactError as a gRPC status whose details begin with its code:
+    "BRANCH_REFUSED: ...".
+
     Args:
         client: registers the branch; a SyncClient for methods that are not coroutines.
         action: an Action whose request and result are the method's messages.
@@ -68,27 +71,27 @@ def joins(
         required: reject calls without a transaction, with FAILED_PRECONDITION. If False, the
             method itself runs for these calls.
 
-    The caller gets a TrypactError as a gRPC status whose details begin with its code:
-    "BRANCH_REFUSED: ...". Raises TypeError for a client of the wrong type or an action that is a
-    string, and InvalidRequest for another kind.
+    Raises:
+        TypeError: the client has the wrong type for the method, or the action is a string.
+        InvalidRequest: `kind` is neither "tcc" nor "saga".
 
-        >>> reserve = Action("inventory.reserve", request=dict, result=dict)
-        >>> @joins(client, reserve, required=False)
-        ... async def Reserve(request, context):
-        ...     return {"pieces": 0}  # for calls without a transaction
+    >>> reserve = Action("inventory.reserve", request=dict, result=dict)
+    >>> @joins(client, reserve, required=False)
+    ... async def Reserve(request, context):
+    ...     return {"pieces": 0}  # for calls without a transaction
     """
     if not isinstance(action, Action):
-        raise TypeError(f"action: is {action!r}; allowed: an Action with the method's messages")
+        raise TypeError(f"action must be an Action with the method's messages, got {action!r}")
     if kind not in (Kind.TCC, Kind.SAGA):
-        raise InvalidRequest(f"kind: is {kind!r}; allowed: tcc, saga")
+        raise InvalidRequest(f"kind must be tcc or saga, got {kind!r}")
 
     def decorated(method: MethodT) -> MethodT:
         is_async = inspect.iscoroutinefunction(method)
         required_type = Client if is_async else SyncClient
         if not isinstance(client, required_type):
             raise TypeError(
-                f"{method.__qualname__} is {'' if is_async else 'not '}async, and the client is a "
-                f"{type(client).__name__}; allowed: a {required_type.__name__}"
+                f"{method.__qualname__} is {'' if is_async else 'not '}async, so client must be a "
+                f"{required_type.__name__}, got {type(client).__name__}"
             )
         joined = _branch_method(client, action, kind, required, method)
         return cast("MethodT", bind_incoming(functools.update_wrapper(joined, method)))
@@ -155,7 +158,7 @@ def _bind_sync(method: Any) -> Any:
                 if end := _end_of_call(transaction, context):
                     if inspect.iscoroutinefunction(end):
                         raise InvalidRequest(
-                            "a synchronous method joined with a Client; allowed: a SyncClient"
+                            "a synchronous method joined with a Client; use a SyncClient"
                         )
                     end()
                 return response

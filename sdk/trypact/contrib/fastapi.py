@@ -1,9 +1,9 @@
-"""The integration for FastAPI and Starlette.
+"""The FastAPI and Starlette integration.
 
     pact = Trypact(app, participants=[orders])
 
-It owns the clients, serves the participants during the application's lifespan, and turns the errors
-of transactions into responses.
+It owns the clients, serves the participants during the application's lifespan, and turns
+transaction errors into HTTP responses.
 """
 
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -33,29 +33,32 @@ _request_scope: ContextVar[Scope] = ContextVar("trypact.request_scope")
 
 
 class Trypact:
-    """Connects an application of FastAPI or Starlette to a coordinator.
+    """Connects a FastAPI or Starlette application to a coordinator.
 
     Args:
         app: the application. Without it, call `init_app` later.
-        participants: each web worker serves them over gRPC, each on a port of its own. If exactly
-            one has a fence of SQLAlchemy or Django, `execute(store=...)` uses that fence.
-        coordinator: the coordinators' addresses, as for `Client`. Default: TRYPACT_SERVER, or
-            127.0.0.1:7000.
-        listen: as for `Participant.serve`, for example "0.0.0.0:7100-7115". Default:
-            TRYPACT_PARTICIPANT_LISTEN, or a free port of 127.0.0.1.
-        advertise: as for `Participant.serve`. Default: TRYPACT_PARTICIPANT_ADVERTISE.
+        participants: each web worker serves them over gRPC, each on its own port. If exactly one
+            has a SQLAlchemy or Django fence, `execute(store=...)` uses that fence.
+        coordinator: the coordinator's HOST:PORT, or several addresses separated by commas. Default:
+            TRYPACT_SERVER, or 127.0.0.1:7000.
+        listen: the address on which the participants listen, with a port or a port range, for
+            example "0.0.0.0:7100-7115". Default: TRYPACT_PARTICIPANT_LISTEN, or a free port on
+            127.0.0.1.
+        advertise: the address at which the coordinator calls the participants, as for
+            `Participant.serve`. Default: TRYPACT_PARTICIPANT_ADVERTISE.
         serve: False if another process serves the participants.
-        request_timeout: as for `Client`.
-        observer: as for `Client`.
+        request_timeout: the seconds that each client method may take, including its retries.
+        observer: wraps each transaction, for example `trypact.contrib.otel.ClientSpans()`.
 
     Attributes:
-        client: for `async def` views.
-        sync_client: for `def` views.
+        client: the client for `async def` views.
+        sync_client: the client for `def` views.
         joins: a decorator that runs a view in its caller's transaction: `@pact.joins`, or
-            `@pact.joins(requires=[...])`. A parameter `tx` receives the block of `Client.joined`.
+            `@pact.joins(requires=[...])`. A parameter named `tx` receives the joined transaction.
             The call fails if the view raises an exception or returns a status of 400 or more.
 
-    Raises InvalidRequest for an invalid argument.
+    Raises:
+        InvalidRequest: an argument is invalid.
     """
 
     def __init__(
@@ -88,8 +91,11 @@ class Trypact:
     def init_app(self, app: Starlette) -> None:
         """Extend the application's lifespan, and handle TrypactError unless the application does.
 
-        The participants start after the application's own start-up, and stop before its shutdown.
+        The participants start after the application's own startup, and stop before its shutdown.
         Call this for each mounted application too, because it has its own exception handlers.
+
+        Args:
+            app: the FastAPI or Starlette application, before it has started.
         """
         own_lifespan = app.router.lifespan_context
 
@@ -135,7 +141,7 @@ def _request_headers(_arguments: Sequence[Any]) -> Metadata:
     scope = _request_scope.get(None)
     if scope is None:
         raise InvalidRequest(
-            "joins: the view runs outside of a request of a known application; pass its "
+            "a view with `joins` ran outside of a request to a connected application; pass its "
             "application to `Trypact` or to `init_app`"
         )
     return HTTPConnection(scope).headers.items()

@@ -1,8 +1,8 @@
-"""The extension for Flask.
+"""The Flask extension.
 
     pact = Trypact(app, participants=[orders])
 
-It owns the client, serves the participants, and turns the errors of transactions into responses.
+It owns the client, serves the participants, and turns transaction errors into HTTP responses.
 """
 
 from collections.abc import Iterable, Sequence
@@ -30,15 +30,35 @@ __all__ = ["Trypact"]
 
 
 class Trypact:
-    """Connects an application of Flask to a coordinator.
+    """Connects a Flask application to a coordinator.
 
-    It takes the same arguments as `trypact.contrib.fastapi.Trypact`. `flask run`, `app.run()` and
-    the hooks in `trypact.contrib.gunicorn` start the participants. Under other servers, call
-    `start_serving`. Handlers run in the application context, but without the hooks of a request.
+    `flask run`, `app.run()` and the hooks in `trypact.contrib.gunicorn` start the participants.
+    Under other servers, call `start_serving`. Handlers run in the application context, but without
+    request hooks.
+
+    Args:
+        app: the application. Without it, call `init_app` later.
+        participants: each web worker serves them over gRPC, each on its own port. If exactly one
+            has a SQLAlchemy or Django fence, `execute(store=...)` uses that fence.
+        coordinator: the coordinator's HOST:PORT, or several addresses separated by commas. Default:
+            TRYPACT_SERVER, or 127.0.0.1:7000.
+        listen: the address on which the participants listen, with a port or a port range, for
+            example "0.0.0.0:7100-7115". Default: TRYPACT_PARTICIPANT_LISTEN, or a free port on
+            127.0.0.1.
+        advertise: the address at which the coordinator calls the participants, as for
+            `Participant.serve`. Default: TRYPACT_PARTICIPANT_ADVERTISE.
+        serve: False if another process serves the participants.
+        request_timeout: the seconds that each client method may take, including its retries.
+        observer: wraps each transaction, for example `trypact.contrib.otel.ClientSpans()`.
 
     Attributes:
-        client: for all threads of the application.
-        joins: a decorator that runs a view in its caller's transaction, as in FastAPI.
+        client: the client, which all threads of the application can share.
+        joins: a decorator that runs a view in its caller's transaction: `@pact.joins`, or
+            `@pact.joins(requires=[...])`. A parameter named `tx` receives the joined transaction.
+            The call fails if the view raises an exception or returns a status of 400 or more.
+
+    Raises:
+        InvalidRequest: an argument is invalid.
     """
 
     def __init__(
@@ -71,7 +91,9 @@ class Trypact:
     def init_app(self, app: Flask) -> None:
         """Add the extension, which handles TrypactError unless the application does.
 
-        If a factory creates several applications, handlers run in the context of the latest.
+        Args:
+            app: the Flask application. If a factory creates several applications, handlers run in
+                the context of the latest.
         """
         app.extensions["trypact"] = self
         if TrypactError not in app.error_handler_spec[None][None]:
@@ -84,10 +106,15 @@ class Trypact:
             app.before_request(self._warn_unless_served)
 
     def start_serving(self) -> None:
-        """Serve the participants on a thread, until `stop_serving` or the end of the interpreter.
+        """Serve the participants on a thread, until `stop_serving` or interpreter shutdown.
 
-        Call it in each worker, after the fork. Repeated calls have no effect. Raises the errors of
-        `Participant.serve`, and InvalidRequest under gevent.
+        Call it in each worker, after the fork. Further calls have no effect.
+
+        Raises:
+            InvalidRequest: gevent has patched the process, or the participants were started before
+                the fork.
+            EndpointTaken: a participant cannot listen on its address.
+            Exception: any other startup error of `Participant.serve`.
         """
         self._thread.start()
 

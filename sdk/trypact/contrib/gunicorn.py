@@ -1,4 +1,4 @@
-"""Hooks with which each worker of gunicorn serves the participants of Flask or Django.
+"""Gunicorn hooks that serve a Flask or Django application's participants in each worker.
 
     gunicorn -c python:trypact.contrib.gunicorn shop.wsgi
 

@@ -1,4 +1,4 @@
-"""HTTP responses for the errors of transactions, for any web framework.
+"""HTTP responses for transaction errors, for any web framework.
 
 They do not contain the error's message, which may have internal details, so the logger
 `trypact.http` receives it instead.
@@ -56,14 +56,18 @@ class HttpAnswer(NamedTuple):
 def status_of(error: TrypactError) -> HttpAnswer:
     """Return the HTTP response for an error, and log the cause of a 400, a 500 or a 503.
 
-    409 with the reason of a refusal, or after another Cancel; 503 if a participant failed; 503 with
-    a Retry-After if a participant is unavailable, or if a retry with the same xid returns the
-    outcome; 429 with a Retry-After under overload; 422 if the xid was used with other content; 410
-    if the transaction is confirmed and its results are deleted; 400 for a malformed xid, or a
-    request without the transaction that its route joins; 500 otherwise.
+    * 400: the xid is malformed, or a route that joins was called without a transaction.
+    * 409: the transaction was cancelled. After a refusal, the text is its reason.
+    * 410: the transaction is confirmed, and its results are deleted.
+    * 422: the xid was used with different content.
+    * 429, with Retry-After: the coordinator is overloaded.
+    * 503: a participant failed.
+    * 503, with Retry-After: a participant is unavailable, or a retry with the same xid returns the
+      outcome.
+    * 500: any other error.
 
-        >>> status_of(Overloaded(retry_after=2.5))
-        HttpAnswer(status=429, detail='overloaded; retry later', headers={'Retry-After': '3'})
+    >>> status_of(Overloaded(retry_after=2.5))
+    HttpAnswer(status=429, detail='overloaded; retry later', headers={'Retry-After': '3'})
     """
     answer = _answer(error)
     name = type(error).__name__

@@ -1,4 +1,4 @@
-"""Propagation of transactions through the clients of httpx."""
+"""Transaction propagation for httpx clients."""
 
 import sys
 import weakref
@@ -36,8 +36,11 @@ def propagate(client: ClientT, *, to: Iterable[str]) -> ClientT:
         to: the base URLs of the services that join, such as "http://account:8000" or
             "https://gateway/account". No other request carries the transaction.
 
-    Raises InvalidRequest if `to` has no URL or an invalid one, or if the client already
-    propagates. A request can then raise the errors of `trypact.OutgoingCall.begin`.
+    Returns:
+        The same client. Its requests can now raise the errors of `trypact.OutgoingCall.begin`.
+
+    Raises:
+        InvalidRequest: `to` is empty or has an invalid URL, or the client already propagates.
 
     >>> import httpx
     >>> http = propagate(httpx.Client(timeout=10), to=["http://account:8000"])
@@ -46,7 +49,7 @@ def propagate(client: ClientT, *, to: Iterable[str]) -> ClientT:
     package = _package_of(client)
     hooks = _Hooks(Propagation(to), _body_class_of(package))
     if client in _propagating:
-        raise InvalidRequest("client: already propagates; allowed: one list of all its services")
+        raise InvalidRequest("client already propagates; list all its services in one call")
     _propagating.add(client)
     hooks.install(client, is_async=isinstance(client, package.AsyncClient))
     return client
@@ -56,7 +59,9 @@ def _package_of(client: object) -> ModuleType:
     for package in map(sys.modules.get, _PACKAGES):
         if package is not None and isinstance(client, (package.Client, package.AsyncClient)):
             return package
-    raise InvalidRequest(f"client: is a {type(client).__name__}; allowed: a client of httpx")
+    raise InvalidRequest(
+        f"client must be an httpx Client or AsyncClient, got {type(client).__name__}"
+    )
 
 
 @dataclass

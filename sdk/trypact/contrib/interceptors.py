@@ -8,7 +8,7 @@
 
 Inside a transaction's block, the client interceptors add the metadata of an `OutgoingCall` to unary
 calls. The block commits only if the service of each call has joined, so make other calls inside
-`trypact.outside()`. After an error it does not commit, unless the call is repeated successfully
+`trypact.outside()`. After an error it does not commit, unless the call is retried successfully
 inside the same `trypact.call_id(...)`, or is made inside `trypact.optional()`. Calls outside of a
 block carry no transaction, and in a participant's handler they raise NoTransaction.
 """
@@ -28,7 +28,7 @@ _Handler = Any
 
 
 class ClientInterceptor(grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore[type-arg]
-    """Adds the current transaction to calls; for channels of `grpc.aio`."""
+    """Adds the current transaction to calls; for `grpc.aio` channels."""
 
     async def intercept_unary_unary(
         self,

@@ -36,8 +36,8 @@ class HandlerSpans:
 
     Its attributes are `trypact.xid`, `trypact.branch_id`, `trypact.action`, `trypact.kind`,
     `trypact.operation` and `trypact.attempt`. For Refuse and RetryLater, `trypact.answer` is
-    "refused" or "retry", with `trypact.reason`. Other exceptions are recorded as errors. A repeated
-    call that the fence answers has no span.
+    "refused" or "retry", with `trypact.reason`. Other exceptions are recorded as errors. A
+    duplicate call has no span, because the fence responds without running the handler.
 
     A span is exported when its handler returns. For handlers that do not return, the counter
     `trypact.handlers.overdue` has the number of handlers that ran longer than their call's timeout,
@@ -83,17 +83,17 @@ class HandlerSpans:
         )
 
     def lock_wait(self, action: str, operation: Operation, /) -> None:
-        """Count a wait for a lock that ended without the lock."""
+        """Count a lock wait that ended with a timeout or a deadlock."""
         self._lock_waits.add(1, {"trypact.action": action, "trypact.operation": str(operation)})
 
     def handler_overdue(self, call: Call[Any], /) -> None:
-        """Count a handler that does not return in time; see `OverdueObserver`."""
+        """Count a handler that is still running after its call's timeout."""
         attributes = {"trypact.action": call.action, "trypact.operation": str(call.operation)}
         self._overdue.add(1, attributes)
 
     @contextmanager
     def handler_span(self, call: Call[Any], /) -> Iterator[None]:
-        """Surround a handler; see `HandlerObserver`."""
+        """Return a context manager that runs one handler call in a span."""
         delivered = call.operation is Operation.DELIVER
         with self._tracer.start_as_current_span(
             f"{call.action} {call.operation}",
@@ -126,8 +126,8 @@ class HandlerSpans:
 class ClientSpans:
     """An observer that creates a span for each transaction, with the transaction's name.
 
-    It is the current span during `execute` or the transaction's block, and the parent of the spans
-    of handlers. Its attribute is `trypact.xid`. For a cancelled transaction `trypact.answer` is
+    It is the current span during `execute` or the transaction's block, and the parent of the
+    handler spans. Its attribute is `trypact.xid`. For a cancelled transaction, `trypact.answer` is
     "cancelled". Other exceptions are recorded as errors.
 
     Args:
@@ -149,7 +149,7 @@ class ClientSpans:
 
     @contextmanager
     def transaction_span(self, name: str, xid: str, /) -> Iterator[str]:
-        """Return the context manager of a transaction; see `TransactionObserver`."""
+        """Return a context manager that runs a transaction in a span and yields its traceparent."""
         with self._tracer.start_as_current_span(
             name,
             kind=SpanKind.CLIENT,

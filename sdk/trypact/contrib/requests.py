@@ -1,4 +1,4 @@
-"""Propagation of transactions through the sessions of requests."""
+"""Transaction propagation for `requests` sessions."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -42,8 +42,11 @@ def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
         to: the base URLs of the services that join, such as "http://account:8000" or
             "https://gateway/account". No other request carries the transaction.
 
-    Raises InvalidRequest if `to` has no URL or an invalid one, or if the session already
-    propagates. A request can then raise the errors of `trypact.OutgoingCall.begin`.
+    Returns:
+        The same session. Its requests can now raise the errors of `trypact.OutgoingCall.begin`.
+
+    Raises:
+        InvalidRequest: `to` is empty or has an invalid URL, or the session already propagates.
 
     >>> import requests
     >>> http = propagate(requests.Session(), to=["http://account:8000"])
@@ -51,9 +54,9 @@ def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
     """
     propagation = Propagation(to)
     if not hasattr(session, "get_adapter"):
-        raise InvalidRequest(f"session: is a {type(session).__name__}; allowed: a requests.Session")
+        raise InvalidRequest(f"session must be a requests.Session, got {type(session).__name__}")
     if session in _propagating:
-        raise InvalidRequest("session: already propagates; allowed: one list of all its services")
+        raise InvalidRequest("session already propagates; list all its services in one call")
     _propagating.add(session)
     earlier_wrapper = vars(session).get("send")
 

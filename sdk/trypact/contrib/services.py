@@ -43,9 +43,10 @@ def admin_channel(address: str, token: str = "") -> grpc.Channel:
 
     Args:
         address: HOST:PORT of one coordinator.
-        token: by default, the token of the environment.
+        token: by default, the token from TRYPACT_TOKEN or TRYPACT_TOKEN_FILE.
 
-    Raises OSError if the token file or the TLS files of the environment cannot be read.
+    Raises:
+        OSError: the token file or a TLS file that the environment names cannot be read.
     """
     target = local_socket(address)
     # The socket would reject a token of another coordinator.
@@ -72,13 +73,13 @@ def service_channel(
     logger: logging.Logger,
     interceptors: Sequence[Any] = (),
 ) -> grpc.aio.Channel:
-    """Open a channel without TLS to your own service, which recovers from faults by itself.
+    """Open a plaintext channel to your own service that reconnects automatically.
 
     The channel supports only unary calls, `close` and `async with`. When calls have failed for a
-    second, it resolves the address again and replaces its connection. It never repeats a call.
+    second, it resolves the address again and replaces its connection. It never retries a call.
 
     Args:
-        address: the target, in the syntax of gRPC.
+        address: the target, in gRPC's syntax.
         name: the service's name in errors and logs.
         remedy: the advice in errors and logs, such as "check that it is running".
         logger: receives one line for each cause of an outage, and one at its end.

@@ -1,4 +1,4 @@
-"""The integration for Django, with the tables of the fence, the outbox and the inbox.
+"""The Django integration, with the fence, outbox and inbox tables.
 
     INSTALLED_APPS += ["trypact.django"]
     MIDDLEWARE += ["trypact.django.TrypactMiddleware"]
@@ -7,8 +7,18 @@
 The application's label is `trypact`. Django migrates and routes its tables like those of any other
 application, and empties them between tests.
 
-The keys of `TRYPACT` are the keyword arguments of `trypact.contrib.fastapi.Trypact` in upper case.
-`PARTICIPANTS` has the dotted paths of participants, and `OBSERVER` the dotted path of a class.
+`TRYPACT` is checked at startup, and all its keys are optional:
+
+* `PARTICIPANTS`: a list of dotted paths of participants, which each web worker serves over gRPC.
+* `COORDINATOR`: the coordinator's HOST:PORT, or several addresses separated by commas. Default:
+  TRYPACT_SERVER, or 127.0.0.1:7000.
+* `LISTEN`: the address on which the participants listen, such as "0.0.0.0:7100-7115". Default:
+  TRYPACT_PARTICIPANT_LISTEN, or a free port on 127.0.0.1.
+* `ADVERTISE`: the address at which the coordinator calls the participants. Default:
+  TRYPACT_PARTICIPANT_ADVERTISE.
+* `SERVE`: False if another process serves the participants.
+* `REQUEST_TIMEOUT`: the seconds that each client method may take, including its retries.
+* `OBSERVER`: the dotted path of a class that wraps each transaction.
 
 `runserver`, `get_asgi_application` and the hooks in `trypact.contrib.gunicorn` start the
 participants in each web worker. `manage.py serve_participant` serves them without a web server.

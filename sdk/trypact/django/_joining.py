@@ -15,7 +15,9 @@ def _request_headers(arguments: Sequence[Any]) -> Metadata:
     for argument in arguments:
         if hasattr(argument, "META"):
             return list(argument.headers.items())
-    raise TypeError("joins: no argument is a request; allowed: a view, or a method such as `post`")
+    raise TypeError(
+        "joins found no request among the arguments; decorate a view, or a method such as `post`"
+    )
 
 
 def _response_status(result: Any, _arguments: Sequence[Any]) -> int | None:
@@ -23,4 +25,8 @@ def _response_status(result: Any, _arguments: Sequence[Any]) -> int | None:
 
 
 joins = Joins(service, _request_headers, _response_status)
-"""Runs a view in its caller's transaction, as `joins` of `trypact.contrib.fastapi.Trypact` does."""
+"""A decorator that runs a view in its caller's transaction: `@joins`, or `@joins(requires=[...])`.
+
+A parameter named `tx` receives the joined transaction. The call fails if the view raises an
+exception or returns a status of 400 or more. A request without a transaction raises NoTransaction.
+"""

@@ -15,9 +15,17 @@ from trypact.errors import TrypactError
 
 
 class TrypactMiddleware(MiddlewareMixin):
-    """Answers a view's TrypactError as `status_of` does, with the body `{"error": ...}`.
+    """Turns a view's TrypactError into a JSON response with the body `{"error": ...}`.
 
-    A middleware that follows it in `MIDDLEWARE` receives the error first.
+    `trypact.contrib.http.status_of` chooses the status, such as 409 for a refusal and 503 for an
+    unknown outcome. A middleware that follows this one in `MIDDLEWARE` receives the error first.
+
+    Args:
+        get_response: the next middleware or the view, which Django passes.
+
+    Raises:
+        ImproperlyConfigured: `TRYPACT` has `PARTICIPANTS`, but `trypact.django` is not in
+            `INSTALLED_APPS`.
     """
 
     def __init__(self, get_response: Callable[[HttpRequest], object]) -> None:
@@ -25,7 +33,7 @@ class TrypactMiddleware(MiddlewareMixin):
         has_participants = "PARTICIPANTS" in getattr(settings, "TRYPACT", {})
         if has_participants and not apps.is_installed("trypact.django"):
             raise ImproperlyConfigured(
-                "TRYPACT: PARTICIPANTS needs trypact.django in INSTALLED_APPS"
+                "TRYPACT['PARTICIPANTS'] requires trypact.django in INSTALLED_APPS"
             )
         if iscoroutinefunction(get_response):
             warn_without_lifespan()

@@ -34,7 +34,7 @@ def service() -> Service:
     try:
         return Service(**arguments)
     except InvalidRequest as error:
-        raise ImproperlyConfigured(f"TRYPACT: {error}") from None
+        raise ImproperlyConfigured(f"the TRYPACT setting is invalid: {error}") from None
 
 
 client: SyncClient = SimpleLazyObject(lambda: service().sync_client)
@@ -48,25 +48,29 @@ def import_participants() -> None:
     """Declare the participants, once the models are loaded. Raises ImproperlyConfigured."""
     paths = _setting().get("PARTICIPANTS", ())
     if not isinstance(paths, list | tuple):
-        raise ImproperlyConfigured(f"TRYPACT: PARTICIPANTS is {paths!r}; allowed: a list")
+        raise ImproperlyConfigured(f"TRYPACT['PARTICIPANTS'] must be a list, got {paths!r}")
     participants = [_import("PARTICIPANTS", path) for path in paths]
     try:
         service().declare(participants)
     except InvalidRequest as error:
-        raise ImproperlyConfigured(f"TRYPACT: {error}") from None
+        raise ImproperlyConfigured(f"the TRYPACT setting is invalid: {error}") from None
 
 
 def _setting() -> Mapping[str, Any]:
     setting = getattr(settings, "TRYPACT", {})
     if not isinstance(setting, Mapping):
-        raise ImproperlyConfigured(f"TRYPACT: is {setting!r}; allowed: a dictionary")
+        raise ImproperlyConfigured(f"TRYPACT must be a dictionary, got {setting!r}")
     for key in setting:
         if key not in _KEYS:
-            raise ImproperlyConfigured(f"TRYPACT: has the key {key!r}; allowed: {', '.join(_KEYS)}")
+            raise ImproperlyConfigured(
+                f"TRYPACT has the unknown key {key!r}; the valid keys are {', '.join(_KEYS)}"
+            )
     return setting
 
 
 def _import(key: str, path: object) -> Any:
     if not isinstance(path, str):
-        raise ImproperlyConfigured(f"TRYPACT: {key} has {path!r}; allowed: a dotted path")
+        raise ImproperlyConfigured(
+            f"TRYPACT[{key!r}] must name objects by dotted path, got {path!r}"
+        )
     return import_string(path)

@@ -35,11 +35,16 @@ _has_lifespan = False
 
 
 def start_serving() -> None:
-    """Serve the participants on a thread, until `stop_serving` or the end of the interpreter.
+    """Serve the participants on a thread, until `stop_serving` or interpreter shutdown.
 
-    It is for servers other than gunicorn that run no lifespan. Call it in each worker, after the
-    fork and after Django's set-up. Repeated calls have no effect. Raises the errors of
-    `Participant.serve`, and InvalidRequest under gevent.
+    Use it with servers other than gunicorn that have no ASGI lifespan. Call it in each worker,
+    after the fork and after Django's setup. Further calls have no effect.
+
+    Raises:
+        InvalidRequest: gevent has patched the process, or the participants were started before the
+            fork.
+        EndpointTaken: a participant cannot listen on its address.
+        Exception: any other startup error of `Participant.serve`.
     """
     _thread().start()
 
@@ -50,7 +55,11 @@ def stop_serving() -> None:
 
 
 def get_asgi_application() -> Callable[..., Awaitable[None]]:
-    """Return Django's ASGI application, with a lifespan that serves the participants."""
+    """Return Django's ASGI application, with a lifespan that serves the participants.
+
+    Returns:
+        The value for `application` in asgi.py.
+    """
     global _has_lifespan  # noqa: PLW0603
     _has_lifespan = True
     handler = asgi.get_asgi_application()

@@ -1,7 +1,7 @@
 """Encoding of payloads and results.
 
 Values are encoded as compact JSON with sorted keys. Equal values are then equal bytes, which the
-coordinator compares if a request is repeated. `bytes` are not encoded, and None becomes b"".
+coordinator compares for a duplicate request. `bytes` are not encoded, and None becomes b"".
 Decoding to a dataclass checks every field that it has. Other fields are ignored, so that a newer
 service can add them. The models of msgspec, pydantic and protobuf validate themselves.
 """

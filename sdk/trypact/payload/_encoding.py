@@ -37,8 +37,10 @@ def encode(value: Any) -> bytes:
     """Encode a dataclass, model, dict, list, scalar, bytes or None.
 
     A model is a msgspec struct, a pydantic model or a protobuf message. Dates become ISO 8601,
-    Decimals and UUIDs strings, enums their values. Raises PayloadError for other types, for NaN and
-    infinity, and for keys that are not strings.
+    Decimals and UUIDs strings, enums their values.
+
+    Raises:
+        PayloadError: the value contains another type, NaN, infinity, or a key that is not a string.
     """
     if value is None:
         return b""
@@ -101,7 +103,7 @@ _JSON_SCALARS = frozenset((str, bool, int, NoneType))
 
 def _key(key: Any, path: str) -> str:
     if not isinstance(key, str):
-        raise PayloadError(path, f"has the key {key!r}; allowed: strings")
+        raise PayloadError(path, f"must have only string keys, got {key!r}")
     return key
 
 
@@ -124,7 +126,8 @@ def decode(data: bytes, as_type: Any = dict, *, strict: bool = False, places: bo
             them. For structs and pydantic models, their own configuration applies.
         places: reject a number with more decimal places than its `Places` declares.
 
-    Raises PayloadError with the path of the first invalid or missing field.
+    Raises:
+        PayloadError: a field is invalid or missing. The error has the path of the first such field.
     """
     if as_type is bytes:
         return data
@@ -198,8 +201,8 @@ def _reader(wanted: Any, strict: bool) -> _Reader:
     if isinstance(origin, type) and (codec := codec_of(origin)) is not None:
         return partial(codec.from_json, wanted, strict=strict)
     raise TypeError(
-        f"{wanted!r} is not a supported payload type; allowed: dataclasses, msgspec structs, "
-        "pydantic models, protobuf messages, and lists, dicts, tuples and unions of them and of "
+        f"{wanted!r} is not a supported payload type; use dataclasses, msgspec structs, "
+        "pydantic models, protobuf messages, or lists, dicts, tuples and unions of them and of "
         "scalars"
     )
 
@@ -290,7 +293,7 @@ def _dataclass_reader(wanted: type[Any], strict: bool) -> _Reader:
     hints = get_type_hints(wanted)
     fields = [field for field in dataclasses.fields(wanted) if field.init]
     names = {field.name for field in fields}
-    allowed = ", ".join(field.name for field in fields) or "no fields"
+    known = ", ".join(field.name for field in fields) or "no fields"
     required = [
         field.name
         for field in fields
@@ -308,7 +311,7 @@ def _dataclass_reader(wanted: type[Any], strict: bool) -> _Reader:
             if name in names:
                 arguments[name] = _reader(hints[name], strict)(item, join_path(path, name))
             elif strict:
-                why = f"is not a field of {wanted.__name__}; allowed: {allowed}"
+                why = f"is not a field of {wanted.__name__}, which has {known}"
                 raise PayloadError(join_path(path, name), why)
         try:
             return wanted(**arguments)
@@ -358,7 +361,7 @@ def _literal_reader(options: tuple[Any, ...]) -> _Reader:
         for option in options:
             if type(option) is type(value) and option == value:
                 return option
-        raise PayloadError(path, f"is none of {', '.join(map(repr, options))}")
+        raise PayloadError(path, f"must be one of {', '.join(map(repr, options))}")
 
     return read
 

@@ -35,17 +35,20 @@ _EXACT = Context(prec=MAX_PREC, traps=[])
 
 @dataclasses.dataclass(frozen=True)
 class Places:
-    """Declares the decimal places of an amount, which are those of its column.
+    """Declares the decimal places of an amount, which must match its database column.
 
     A Try or a message with more places is refused, because the database would round the amount.
-    Trailing zeros do not count. Raises ValueError for a negative number.
+    Trailing zeros do not count.
 
-        >>> from dataclasses import dataclass
-        >>> from decimal import Decimal
-        >>> from typing import Annotated
-        >>> @dataclass
-        ... class Payment:
-        ...     amount: Annotated[Decimal, Places(2)]
+    Raises:
+        ValueError: the number of places is not an integer of at least 0.
+
+    >>> from dataclasses import dataclass
+    >>> from decimal import Decimal
+    >>> from typing import Annotated
+    >>> @dataclass
+    ... class Payment:
+    ...     amount: Annotated[Decimal, Places(2)]
     """
 
     # The name of pydantic's constraint, so that both are read alike.
@@ -53,7 +56,9 @@ class Places:
 
     def __post_init__(self) -> None:
         if type(self.decimal_places) is not int or self.decimal_places < 0:
-            raise ValueError(f"places: {self.decimal_places!r}; allowed: an integer from 0")
+            raise ValueError(
+                f"places must be an integer of at least 0, got {self.decimal_places!r}"
+            )
 
 
 def decimal_places(number: Decimal | float | str) -> float:
@@ -74,7 +79,7 @@ def _check(value: object, types: list[Alternative], path: str) -> None:
         # In a decoded value, a string belongs to another member of the union.
         is_word = isinstance(value, str) and any(places is None for _, places in types)
         if allowed is not None and not is_word and decimal_places(value) > allowed:
-            raise PayloadError(path, f"would be rounded; allowed: {allowed} decimal places")
+            raise PayloadError(path, f"would be rounded; use at most {allowed} decimal places")
     elif isinstance(value, dict):
         for key, item in value.items():
             _check(item, _types_at(types, key), f"{path}.{key}".lstrip("."))

@@ -15,6 +15,8 @@ from trypact._enums import DeliverOn, Kind
 from trypact.errors import InvalidRequest, LimitExceeded, PayloadError
 from trypact.v1 import transaction_pb2
 
+MAKERS = "tcc(), saga(), message() or notice()"
+
 
 def test_branch_functions_set_kind_and_defaults() -> None:
     branches = [tcc("a.b"), saga("a.b"), message("a.b"), notice("a.b")]
@@ -67,29 +69,33 @@ def test_branch_id_of_a_long_verb_stays_within_its_limit() -> None:
 
 def test_branch_functions_accept_enum_values_as_strings() -> None:
     assert message("a.b", on="cancel").on is DeliverOn.CANCEL
-    with pytest.raises(InvalidRequest, match="on: is 'maybe'; allowed: confirm, cancel, any"):
+    with pytest.raises(InvalidRequest, match="on must be one of confirm, cancel, any, got 'maybe'"):
         message("a.b", on="maybe")
 
 
 def test_branch_rejects_payload_over_its_limit() -> None:
     assert len(tcc("a.b", b"x" * 262_144).payload) == 262_144
-    with pytest.raises(LimitExceeded, match=r"payload of a\.b: is 262145 bytes long"):
+    with pytest.raises(
+        LimitExceeded, match=r"payload of a\.b must be at most 262144 bytes, got 262145"
+    ):
         tcc("a.b", b"x" * 262_145)
 
 
 def test_branch_payload_error_names_field_and_action() -> None:
-    with pytest.raises(PayloadError, match=r"payload\.when: is of type object, .* \(of a\.b\)"):
+    with pytest.raises(PayloadError, match=r"payload\.when is of type object, .* \(for a\.b\)"):
         tcc("a.b", {"when": object()})
 
 
 def test_branch_rejects_a_string_as_after() -> None:
-    with pytest.raises(InvalidRequest, match="after: 'stock' is one string"):
+    with pytest.raises(
+        InvalidRequest, match="after must be a list of branch ids, got the string 'stock'"
+    ):
         tcc("a.b", after="stock")
 
 
 @pytest.mark.parametrize("delay", [-1.0, float("inf"), float("nan")])
 def test_branch_rejects_invalid_delay(delay: float) -> None:
-    with pytest.raises(InvalidRequest, match="delay: is"):
+    with pytest.raises(InvalidRequest, match="delay must be between 0 and"):
         notice("a.b", delay=delay)
 
 
@@ -101,12 +107,12 @@ def test_branch_rejects_values_that_protobuf_cannot_encode() -> None:
 @pytest.mark.parametrize(
     ("branches", "pattern"),
     [
-        (["lab.step"], "branches: item 0 is a str; allowed: what tcc(), saga(), message() and "),
-        ([tcc("lab.step"), None], "branches: item 1 is a NoneType; allowed: what tcc()"),
-        (saga("lab.step"), "branches: is one Branch; allowed: a list of what tcc()"),
-        ("lab.step", "branches: is one str; allowed: a list of what tcc()"),
-        ({"lab.step": {}}, "branches: is one dict; allowed: a list of"),
-        (None, "branches: is one NoneType; allowed: a list of"),
+        (["lab.step"], f"branches[0] must be a value from {MAKERS}, got str"),
+        ([tcc("lab.step"), None], f"branches[1] must be a value from {MAKERS}, got NoneType"),
+        (saga("lab.step"), f"branches must be a list of values from {MAKERS}, got a single Branch"),
+        ("lab.step", f"branches must be a list of values from {MAKERS}, got a single str"),
+        ({"lab.step": {}}, f"branches must be a list of values from {MAKERS}, got a single dict"),
+        (None, f"branches must be a list of values from {MAKERS}, got a single NoneType"),
     ],
 )
 def test_execute_rejects_items_that_are_not_branches(branches: Any, pattern: str) -> None:
@@ -128,20 +134,22 @@ def test_branch_request_has_only_the_fields_that_are_set() -> None:
 
 
 def test_branch_rejects_budget_out_of_range() -> None:
-    with pytest.raises(InvalidRequest, match="attempts: is -1; allowed: 0 to 1000"):
+    with pytest.raises(InvalidRequest, match="attempts must be between 0 and 1000, got -1"):
         tcc("a.b", attempts=-1)
-    with pytest.raises(InvalidRequest, match="retry_for: is nan; allowed: 0 to 2592000 seconds"):
+    with pytest.raises(
+        InvalidRequest, match="retry_for must be between 0 and 2592000 seconds, got nan"
+    ):
         saga("a.b", retry_for=float("nan"))
 
 
 @pytest.mark.parametrize(
     ("fields", "pattern"),
     [
-        ({"attempts": True}, "attempts: is True; allowed: 0 to 1000"),
-        ({"attempts": 1.0}, "attempts: is 1.0; allowed: a whole number"),
-        ({"attempts": None}, "attempts: is None; allowed: 0 to 1000"),
-        ({"retry_for": "0"}, "retry_for: is '0'; allowed: 0 to 2592000 seconds"),
-        ({"retry_for": None}, "retry_for: is None; allowed: 0 to 2592000 seconds"),
+        ({"attempts": True}, "attempts must be between 0 and 1000, got True"),
+        ({"attempts": 1.0}, "attempts must be an integer, got 1.0"),
+        ({"attempts": None}, "attempts must be between 0 and 1000, got None"),
+        ({"retry_for": "0"}, "retry_for must be between 0 and 2592000 seconds, got '0'"),
+        ({"retry_for": None}, "retry_for must be between 0 and 2592000 seconds, got None"),
     ],
 )
 def test_branch_rejects_budget_that_is_not_a_number(fields: dict[str, Any], pattern: str) -> None:
@@ -157,14 +165,14 @@ def test_branch_accepts_any_zero_as_no_budget() -> None:
 @pytest.mark.parametrize(
     ("fields", "pattern"),
     [
-        ({"action": 3}, "action: is 3; allowed: a string"),
-        ({"id": 3}, "id: is 3; allowed: a string"),
-        ({"after": ["a", 3]}, "after: is 3; allowed: a string"),
-        ({"attempts": "3"}, "attempts: is '3'; allowed: 0 to 1000"),
-        ({"attempts": 1.5}, "attempts: is 1.5; allowed: a whole number"),
-        ({"attempts": 1001}, "attempts: is 1001; allowed: 0 to 1000"),
-        ({"retry_for": "3"}, "retry_for: is '3'; allowed: 0 to 2592000 seconds"),
-        ({"retry_for": True}, "retry_for: is True; allowed: 0 to 2592000 seconds"),
+        ({"action": 3}, "action must be a string, got 3"),
+        ({"id": 3}, "id must be a string, got 3"),
+        ({"after": ["a", 3]}, "after must be a string, got 3"),
+        ({"attempts": "3"}, "attempts must be between 0 and 1000, got '3'"),
+        ({"attempts": 1.5}, "attempts must be an integer, got 1.5"),
+        ({"attempts": 1001}, "attempts must be between 0 and 1000, got 1001"),
+        ({"retry_for": "3"}, "retry_for must be between 0 and 2592000 seconds, got '3'"),
+        ({"retry_for": True}, "retry_for must be between 0 and 2592000 seconds, got True"),
     ],
 )
 def test_branch_error_names_the_argument_of_wrong_type(
@@ -172,7 +180,7 @@ def test_branch_error_names_the_argument_of_wrong_type(
 ) -> None:
     with pytest.raises(InvalidRequest, match=re.escape(pattern)):
         tcc(**{"action": "a.b", **fields})
-    with pytest.raises(InvalidRequest, match="topic: is 3; allowed: a string"):
+    with pytest.raises(InvalidRequest, match="topic must be a string, got 3"):
         message(topic=cast("str", 3))
 
 

@@ -111,7 +111,7 @@ async def test_transaction_of_a_pending_try_is_cancelled_at_its_deadline(
 async def test_invalid_payload_fails_an_interactive_transaction(
     world: World, client: trypact.Client
 ) -> None:
-    with pytest.raises(trypact.TransactionFailed, match="invalid payload: is not JSON"):
+    with pytest.raises(trypact.TransactionFailed, match="invalid payload: the value is not JSON"):
         async with client.transaction("order") as tx:
             await tx.try_("bank.freeze", b"[1,")
 
@@ -120,7 +120,7 @@ async def test_invalid_payload_fails_the_transaction(world: World, client: trypa
     with pytest.raises(trypact.TransactionFailed) as caught:
         await client.execute("order", [tcc("bank.freeze", b"[1,")])
 
-    assert caught.value.reason.startswith("invalid payload: is not JSON")
+    assert caught.value.reason.startswith("invalid payload: the value is not JSON")
     assert (caught.value.failed_branch_id, caught.value.refused_branch_id) == ("freeze", "")
 
 

@@ -28,7 +28,7 @@ from tests.sdk.client.scripted_rpc import DOWN, NO_CONNECTION, Script
     ],
 )
 def test_client_rejects_invalid_endpoint(client_class: type, address: object) -> None:
-    with pytest.raises(errors.InvalidRequest, match=r"coordinator: is .*allowed: HOST:PORT"):
+    with pytest.raises(errors.InvalidRequest, match=r"coordinator must be HOST:PORT .*, got "):
         client_class(address)
 
 

@@ -165,10 +165,10 @@ async def test_conflict_names_the_end_of_the_first_request(execute: Execute) -> 
 async def test_invalid_key_is_rejected_as_a_bad_request(execute: Execute) -> None:
     longest = "k" * OPERATION_KEY_BYTES_MAX
     for key in ("", "a key", "x~2", f"{longest}k"):
-        with pytest.raises(errors.InvalidRequest, match="key: ") as invalid:
+        with pytest.raises(errors.InvalidRequest, match="key must ") as invalid:
             await execute(pay(10), key=key)
         assert status_of(invalid.value).status == 400
-    with pytest.raises(errors.InvalidRequest, match="both are given"):
+    with pytest.raises(errors.InvalidRequest, match="pass either key or xid, not both"):
         await execute(pay(10), key="x", xid="x")
 
     assert (await execute(pay(10), key=longest)).confirmed

@@ -218,7 +218,7 @@ def test_http_client_propagates_only_below_a_base_url(url: str, is_propagated: b
     ids=str,
 )
 def test_http_client_rejects_services_that_are_no_base_urls(services: Any) -> None:
-    with pytest.raises(errors.InvalidRequest, match="allowed: a list of base URLs"):
+    with pytest.raises(errors.InvalidRequest, match=r"(`to`|to\[\d\]) must be .* base URL"):
         trypact.contrib.httpx.propagate(offline_client(), to=services)
 
 
@@ -249,5 +249,5 @@ def test_http_client_of_the_other_library_is_rejected() -> None:
         trypact.contrib.requests: offline_client(),
     }
     for module, http in clients.items():
-        with pytest.raises(errors.InvalidRequest, match=f"is a {type(http).__name__}; allowed"):
+        with pytest.raises(errors.InvalidRequest, match=f"must be .*, got {type(http).__name__}$"):
             module.propagate(http, to=["http://account"])

@@ -68,7 +68,7 @@ async def test_interactive_block_with_try_in_unfinished_task_is_rolled_back(
         async with client.transaction("order", xid="17") as tx:
             await tx.try_("bank.freeze", freeze(30), id="a")
             late_try = asyncio.create_task(tx.try_("bank.freeze", freeze(30), id="b"))
-    with pytest.raises(errors.InvalidRequest, match="its block has ended"):
+    with pytest.raises(errors.InvalidRequest, match=r"the block of .* has ended"):
         await late_try
     with pytest.raises(errors.TryUnsettled, match="the Try of b was never awaited"):
         async with client.transaction("order", xid="18") as tx:
@@ -172,7 +172,7 @@ async def test_second_transaction_in_a_block_is_rejected_unless_it_is_independen
     world: World, client: trypact.Client
 ) -> None:
     fee = [trypact.tcc("bank.freeze", freeze(1))]
-    rejected = partial(pytest.raises, errors.InvalidRequest, match="in the transaction 17,.*indep")
+    rejected = partial(pytest.raises, errors.InvalidRequest, match=r"in the transaction 17,.*indep")
     with trypact.SyncClient(world.endpoint) as sync_client, pytest.raises(KeyError):
         async with client.transaction("order", xid="17"):
             with rejected():
@@ -286,15 +286,15 @@ async def test_interactive_methods_are_rejected_outside_the_block(
     world: World, client: trypact.Client
 ) -> None:
     tx = client.transaction("order", xid="17", requires=[])
-    with pytest.raises(errors.InvalidRequest, match="17: its block has not begun"):
+    with pytest.raises(errors.InvalidRequest, match="block of transaction 17 has not begun"):
         await tx.try_("bank.freeze", freeze(1))
     async with tx:
         pass
     with pytest.raises(errors.InvalidRequest, match=r"ended; use bank\.freeze inside"):
         await tx.try_("bank.freeze", freeze(1))
-    with pytest.raises(errors.InvalidRequest, match="its block has ended"):
+    with pytest.raises(errors.InvalidRequest, match=r"the block of .* has ended"):
         await tx.message("bank.mail")
-    with pytest.raises(errors.InvalidRequest, match="entered before; open a new"):
+    with pytest.raises(errors.InvalidRequest, match="already entered; open a new"):
         async with tx:
             pass
 

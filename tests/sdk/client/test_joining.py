@@ -128,7 +128,9 @@ async def test_second_call_after_a_success_in_one_call_id_context_prevents_the_c
         async with client.transaction("order", xid="17", requires=[]):
             with trypact.call_id("first"):
                 await sell(amount(30))
-                with pytest.raises(errors.InvalidRequest, match="a context and an id for each"):
+                with pytest.raises(
+                    errors.InvalidRequest, match="give each call its own context and id"
+                ):
                     await sell(amount(30))
 
     assert (await client.wait("17")).cancelled
@@ -173,7 +175,7 @@ async def test_joining_unknown_or_confirmed_xid_is_rejected(
 
 
 async def test_joining_without_a_call_id_is_rejected(sell_without_interceptor: Any) -> None:
-    with pytest.raises(grpc.aio.AioRpcError, match=r"INVALID_ARGUMENT.*without a trypact-call"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"INVALID_ARGUMENT.*but no trypact-call"):
         await sell_without_interceptor(amount(1), metadata=(("trypact-xid", "17"),))
 
 
@@ -384,7 +386,7 @@ async def test_call_after_the_end_of_its_block_starts_nothing(
         late_call = asyncio.create_task(call_late())
     ended.set()
 
-    with pytest.raises(errors.InvalidRequest, match="its block has ended"):
+    with pytest.raises(errors.InvalidRequest, match=r"the block of .* has ended"):
         await late_call
     assert world.bank.account == (100, 0)
 
@@ -545,13 +547,17 @@ async def test_sync_call_in_an_async_block_is_rejected(
 @pytest.mark.parametrize(
     ("client", "options", "message"),
     [
-        (trypact.Client("127.0.0.1:1"), {}, r"is not async.*allowed: a SyncClient"),
-        (None, {}, r"the client is a NoneType; allowed: a SyncClient"),
-        (trypact.SyncClient("127.0.0.1:1"), {"action": "bank.freeze"}, "action: is 'bank.freeze'"),
+        (trypact.Client("127.0.0.1:1"), {}, r"is not async, so client must be a SyncClient"),
+        (None, {}, r"client must be a SyncClient, got NoneType"),
+        (
+            trypact.SyncClient("127.0.0.1:1"),
+            {"action": "bank.freeze"},
+            "action must be an Action .*, got 'bank.freeze'",
+        ),
         (
             trypact.SyncClient("127.0.0.1:1"),
             {"kind": "message"},
-            "kind: is 'message'; allowed: tcc",
+            "kind must be tcc or saga, got 'message'",
         ),
     ],
 )

@@ -97,5 +97,5 @@ def test_joins_rejects_classes_and_generators() -> None:
 
     view: Any
     for view in (Caller, stream, async_stream):
-        with pytest.raises(TypeError, match="after the end of the call"):
+        with pytest.raises(TypeError, match="after the call has ended"):
             Trypact().joins(view)

@@ -181,7 +181,7 @@ def test_call_needs_a_new_status_when_its_headers_are_written_again() -> None:
 
     assert "the call 'debit' has no definite status" in transaction.obstacles()
     transaction.has_ended = True
-    with pytest.raises(errors.InvalidRequest, match="its block has ended"):
+    with pytest.raises(errors.InvalidRequest, match=r"the block of .* has ended"):
         call.write_headers({})
 
 
@@ -223,7 +223,7 @@ def test_optional_context_does_not_apply_in_an_inner_block() -> None:
 
 @pytest.mark.parametrize("participants", ["account", [["account"]]])
 def test_declaration_must_be_a_collection_of_names(participants: Any) -> None:
-    with pytest.raises(errors.InvalidRequest, match=r"requires: is .*; allowed: "):
+    with pytest.raises(errors.InvalidRequest, match=r"requires must list .*, got "):
         TransactionContext("17").require(participants)
 
 
@@ -241,7 +241,7 @@ def test_explicit_call_id_is_rejected_for_another_call() -> None:
             OutgoingCall.begin_sync("debit")
         with trypact.call_id("payment"):
             OutgoingCall.begin_sync("wallet/debit")
-            with pytest.raises(errors.InvalidRequest, match="points/debit is no repetition"):
+            with pytest.raises(errors.InvalidRequest, match="points/debit is not a retry"):
                 OutgoingCall.begin_sync("points/debit")
 
 
@@ -252,13 +252,13 @@ def test_explicit_call_id_does_not_apply_in_an_inner_block() -> None:
 
 @pytest.mark.parametrize("text", ["", "a/b", "two words", "größe", 17])
 def test_explicit_call_id_must_be_one_part_of_a_header(text: Any) -> None:
-    with pytest.raises(errors.InvalidRequest, match=r"id: is .*; allowed: "):
+    with pytest.raises(errors.InvalidRequest, match=r"id must be visible ASCII .*, got "):
         trypact.call_id(text)
 
 
 @pytest.mark.parametrize("name", ["", "inventory/", "two words", "line\r\nbreak", "größe", "\t"])
 def test_http_call_rejects_name_that_fits_no_header(name: str) -> None:
-    with pytest.raises(errors.InvalidRequest, match=r"name: is .*; allowed: "):
+    with pytest.raises(errors.InvalidRequest, match=r"name must have only visible ASCII .*, got "):
         OutgoingCall(TransactionContext("17"), name)
 
 
@@ -269,7 +269,7 @@ def test_propagation_reads_transaction_from_metadata() -> None:
     assert (transaction.xid, transaction.call_id) == ("17", "Reserve")
     assert extract([("trypact-call", "Reserve")]) is None
     assert extract(None) is None
-    with pytest.raises(errors.InvalidRequest, match="without a trypact-call"):
+    with pytest.raises(errors.InvalidRequest, match="but no trypact-call"):
         extract([("trypact-xid", "17")])
 
 

@@ -342,7 +342,7 @@ async def test_attempt_rises_only_after_a_cancel(
         await tx.try_("bank.freeze", {"amount": 1})
         assert await attempt("pay") == ("pay~7", "pay~7")
     assert await attempt("pay") == ("pay~7", "pay~7")
-    with pytest.raises(errors.InvalidRequest, match="key: 'pay~7' is the xid of an attempt"):
+    with pytest.raises(errors.InvalidRequest, match=r"key must not end in ~NUMBER.*, got 'pay~7'"):
         await attempt("pay~7")
 
 

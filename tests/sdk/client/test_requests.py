@@ -348,21 +348,23 @@ def test_transaction_rejects_invalid_timeout(timeout: float) -> None:
 
 
 def test_wait_until_rejects_other_values() -> None:
-    with pytest.raises(errors.InvalidRequest, match="allowed: settled, decided"):
+    with pytest.raises(errors.InvalidRequest, match="must be one of settled, decided"):
         _requests.parse_wait_until("done")
 
 
 def test_report_rejects_ok_together_with_refused() -> None:
     script = Script([])
 
-    with pytest.raises(errors.InvalidRequest, match="both are given"):
+    with pytest.raises(errors.InvalidRequest, match="pass either ok or refused, not both"):
         script.run(_requests.report(script.rpc_client(), "17", "b", "try", ok=1, refused="no"))
 
 
 def test_report_rejects_invalid_operation() -> None:
     script = Script([])
 
-    with pytest.raises(errors.InvalidRequest, match="operation: is 'tried'; allowed: try, conf"):
+    with pytest.raises(
+        errors.InvalidRequest, match=r"operation must be one of try, conf.*, got 'tried'"
+    ):
         script.run(_requests.report(script.rpc_client(), "17", "b", "tried", None, None))
 
 
@@ -370,7 +372,7 @@ def test_report_rejects_invalid_operation() -> None:
     "call", [_requests.get, partial(_requests.decision, cancel_if_unknown=True)]
 )
 def test_get_and_decision_reject_an_xid_that_is_not_a_string(call: Any) -> None:
-    with pytest.raises(errors.InvalidRequest, match="xid: is 17; allowed: a string"):
+    with pytest.raises(errors.InvalidRequest, match="xid must be a string, got 17"):
         Script([]).run(call(Script([]).rpc_client(), 17))
 
 
@@ -378,24 +380,27 @@ def test_get_and_decision_reject_an_xid_that_is_not_a_string(call: Any) -> None:
 def test_client_rejects_invalid_request_timeout(request_timeout: Any) -> None:
     script = Script([])
 
-    with pytest.raises(errors.InvalidRequest, match="request_timeout: is"):
+    with pytest.raises(errors.InvalidRequest, match="request_timeout must be between"):
         script.rpc_client(request_timeout)
-    with pytest.raises(errors.InvalidRequest, match="request_timeout: is"):
+    with pytest.raises(errors.InvalidRequest, match="request_timeout must be between"):
         script.run(_requests.wait_for(script.rpc_client(), "17", "settled", request_timeout))
 
 
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"labels": {"order": 17}}, "labels: 'order': 17; allowed: strings"),
+        ({"labels": {"order": 17}}, "labels must have string keys and values, got 'order': 17"),
         ({"xid": "a\ud800"}, "surrogates not allowed"),
-        ({"xid": 17}, "xid: is 17; allowed: a string"),
-        ({"name": None}, "name: is None; allowed: a string"),
-        ({"labels": "order"}, "labels: is 'order'; allowed: a dict of strings"),
-        ({"metadata": {"tenant": None}}, "metadata: 'tenant': None; allowed: strings"),
+        ({"xid": 17}, "xid must be a string, got 17"),
+        ({"name": None}, "name must be a string, got None"),
+        ({"labels": "order"}, "labels must be a dict of strings, got 'order'"),
+        (
+            {"metadata": {"tenant": None}},
+            "metadata must have string keys and values, got 'tenant': None",
+        ),
         ({"metadata": {"tenant": "\ud800"}}, "surrogates not allowed"),
-        ({"timeout": 1e9}, "timeout: is 1000000000.0; allowed: 0.001 to 2592000 seconds"),
-        ({"timeout": "10"}, "timeout: is '10'; allowed: 0.001 to 2592000 seconds"),
+        ({"timeout": 1e9}, "timeout must be between 0.001 and 2592000 seconds, got 1000000000.0"),
+        ({"timeout": "10"}, "timeout must be between 0.001 and 2592000 seconds, got '10'"),
     ],
 )
 def test_transaction_rejects_values_that_protobuf_cannot_encode(

@@ -91,5 +91,5 @@ def test_connections_to_one_name_are_not_replaced_more_often_than_the_interval()
 
 @pytest.mark.parametrize("endpoint", ["a:1,", ",a:1", "a:1;b:2", "a:1,b"])
 def test_client_rejects_an_invalid_address_among_several(endpoint: str) -> None:
-    with pytest.raises(errors.InvalidRequest, match="allowed: HOST:PORT"):
+    with pytest.raises(errors.InvalidRequest, match="coordinator must be HOST:PORT"):
         trypact.Client(endpoint)

@@ -108,7 +108,7 @@ def test_flask_keeps_the_error_handler_of_the_application() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "message"), [("", "needs a participant"), ("ab", "each of a, b; choose it")]
+    ("names", "message"), [("", "store requires a participant"), ("ab", "any of a, b; choose one")]
 )
 def test_store_is_rejected_unless_one_participant_fits(
     engine: Engine, names: str, message: str

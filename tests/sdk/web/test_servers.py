@@ -309,7 +309,7 @@ async def test_server_exits_when_its_ports_are_taken(shop: Shop, name: str) -> N
         (f"{WITHOUT_HOOKS} {DJANGO}", {}, "does not serve .*-c python:trypact.contrib"),
         (f"{UVICORN} --factory django.core.asgi:get_asgi_application", {}, "not serve .*asgi.py"),
         (f"{GUNICORN} -k gevent {FLASK}", {}, "participants need threads"),
-        ("django check", {"SERVER": ""}, "has the key 'SERVER'; allowed: PARTICIPANTS"),
+        ("django check", {"SERVER": ""}, "unknown key 'SERVER'; the valid keys are PARTICIPANTS"),
     ],
     ids=["flask-hooks", "django-hooks", "lifespan", "gevent", "setting"],
 )

@@ -10,12 +10,12 @@ from trypact.errors import TrypactError
 
 
 class Command(BaseCommand):
-    help = "Serves the participants of the setting TRYPACT without a web server, until SIGTERM."
+    help = "Serves the participants in the TRYPACT setting without a web server, until SIGTERM."
 
     def handle(self, *args: object, **options: object) -> None:
         """Serve, even if `SERVE` is False, because that key concerns only web workers."""
         if not service().participants:
-            raise CommandError("TRYPACT: has no PARTICIPANTS; allowed: at least one dotted path")
+            raise CommandError("TRYPACT['PARTICIPANTS'] must list at least one dotted path")
         try:
             asyncio.run(self._serve())
         except TrypactError as error:
