@@ -29,6 +29,12 @@ class Conventions(griffe.Extension):
         if comment and not attr.docstring:
             attr.docstring = griffe.Docstring("\n".join(reversed(comment)), parent=attr)
 
+    def on_function(self, *, func: griffe.Function, **_: Any) -> None:
+        link_errors(func)
+
+    def on_attribute(self, *, attr: griffe.Attribute, **_: Any) -> None:
+        link_errors(attr)
+
     def on_class(self, *, cls: griffe.Class, **_: Any) -> None:
         """Link an error to the help for its code, and omit members that add nothing."""
         if cls.parent.path == "trypact.errors" and "code" in cls.members:
@@ -37,9 +43,26 @@ class Conventions(griffe.Extension):
                 cls.docstring.value += (
                     f"\n\nIts default `code` is [`{code}`]({ERROR_HELP}#{code.lower()})."
                 )
+        link_errors(cls)
         for name, member in list(cls.members.items()):
             # The signature or the docstring of the class shows these fields.
             is_field = "dataclass" in cls.labels or member.labels == {"instance-attribute"}
             is_bare_field = member.is_attribute and is_field and not member.docstring
             if is_bare_field or (member.is_special and name != "__init__"):
                 del cls.members[name]
+
+
+def link_errors(obj: griffe.Object) -> None:
+    """Resolve the names under "Raises:" in `trypact.errors`, so that a link needs no import.
+
+    Griffe caches the parsed docstring, so later changes to its text have no effect.
+    """
+    if not obj.docstring or "Raises:" not in obj.docstring.value:
+        return
+    errors = obj.modules_collection["trypact.errors"]
+    for section in obj.docstring.parsed:
+        if isinstance(section, griffe.DocstringSectionRaises):
+            for raised in section.value:
+                name = str(raised.annotation).removeprefix("trypact.").removeprefix("errors.")
+                if name in errors.exports:
+                    raised.annotation = griffe.ExprName(name, parent=errors)

@@ -106,6 +106,22 @@ def test_sdk_reference_shows_all_exported_names_and_formats_examples(site: Path)
         assert re.findall("<blockquote>|&gt;&gt;&gt;", prose) == [], module
 
 
+def test_sdk_reference_links_every_raised_error_of_the_sdk(site: Path) -> None:
+    own = {name for module in documented_modules() for name in exported(module)}
+    linked, unlinked = set(), []
+    for module in documented_modules():
+        page = (site / f"docs/reference/sdk/{module}.html").read_text()
+        for section in re.findall(r">Raises:</span>.*?</ul>", page, flags=re.DOTALL):
+            for raised in re.findall(r"<li[^>]*>\s*<code>(.*?)</code>", section, flags=re.DOTALL):
+                linked |= {*re.findall(r">(\w+)</a>", raised)}
+                rest = re.sub(r"<a .*?</a>|<[^>]*>", " ", raised, flags=re.DOTALL)
+                unlinked += [f"{module}: {name}" for name in own & {*re.findall(r"\w+", rest)}]
+
+    assert unlinked == []
+    # The client's module imports neither error, and the second is defined in a private module.
+    assert {"TransactionCancelled", "RequestRefused"} <= linked
+
+
 def test_site_fits_a_phone_and_searches_without_other_hosts(
     chromium: Browser, address: str
 ) -> None:
