@@ -127,7 +127,7 @@ async def test_invalid_payload_fails_the_transaction(world: World, client: trypa
 @pytest.mark.parametrize(
     ("arguments", "error", "pattern"),
     [
-        ({"branches": []}, errors.InvalidRequest, "branches: is empty"),
+        ({"branches": []}, errors.InvalidRequest, "branches must have 1 to 256 items, got 0"),
         ({"xid": "a\nb"}, errors.InvalidRequest, "xid"),
         ({"xid": "x" * 4096}, errors.LimitExceeded, "xid"),
         ({"branches": [tcc("unknown.freeze")]}, errors.UnknownParticipant, "unknown"),
@@ -137,12 +137,12 @@ async def test_invalid_payload_fails_the_transaction(world: World, client: trypa
         (
             {"branches": [tcc("bank.freeze", id="a"), saga("bank.pay", id="a")]},
             errors.InvalidRequest,
-            "is used by another branch",
+            "must be unique, but another branch has the id",
         ),
         (
             {"branches": [tcc("bank.freeze", after=["pay"])]},
             errors.InvalidRequest,
-            "no branch",
+            "'pay', which is not a branch",
         ),
         (
             {"branches": [tcc("bank.freeze", b"x" * 262144, id=str(i)) for i in range(12)]},

@@ -93,7 +93,7 @@ async def test_repeated_run_raises_already_confirmed_when_its_service_does_not_j
 
     with serving(world, sell=sell, from_cache=lambda client: {}) as seller:
         await order(f"{seller}/sell")
-        with pytest.raises(errors.AlreadyConfirmed, match="must also join a repeated call"):
+        with pytest.raises(errors.AlreadyConfirmed, match="must also join a retried call"):
             await order(f"{seller}/from_cache")
 
     assert world.bank.account == (70, 0)

@@ -310,7 +310,9 @@ def test_consumer_rejects_a_handler_that_does_not_match_its_engine(
         Consumer(shop.engine, inbox, handle)
     with pytest.raises(trypact.errors.InvalidRequest, match="group: is empty; allowed: 1 to 64"):
         Inbox("")
-    with pytest.raises(trypact.errors.InvalidRequest, match="attempts_max: is 0; allowed: 1 to"):
+    with pytest.raises(
+        trypact.errors.InvalidRequest, match=r"attempts_max must be between 1 and .*, got 0"
+    ):
         Inbox("shipping", attempts_max=0)
 
 

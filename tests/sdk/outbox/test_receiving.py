@@ -380,17 +380,26 @@ async def test_redis_clients_reject_invalid_arguments(
 
     with pytest.raises(trypact.errors.InvalidRequest, match="decode_responses=False"):
         subscribe(servers.async_client(decode_responses=True))
-    with pytest.raises(trypact.errors.InvalidRequest, match="idle: is -1; allowed: 0 to 86400 s"):
+    with pytest.raises(
+        trypact.errors.InvalidRequest, match="idle must be between 0 and 86400 seconds, got -1"
+    ):
         subscribe(client, idle=-1)
-    with pytest.raises(trypact.errors.InvalidRequest, match="batch_size: is 0; allowed: 1 to 1000"):
+    with pytest.raises(
+        trypact.errors.InvalidRequest, match="batch_size must be between 1 and 1000, got 0"
+    ):
         subscribe(client, batch_size=0)
     with pytest.raises(
-        trypact.errors.InvalidRequest, match="duplicate_window: is 0; allowed: 1 to 31622400"
+        trypact.errors.InvalidRequest,
+        match="duplicate_window must be between 1 and 31622400 seconds, got 0",
     ):
         RedisPublisher(client, duplicate_window=0)
-    with pytest.raises(trypact.errors.InvalidRequest, match="duplicate_window: is 31622401"):
+    with pytest.raises(
+        trypact.errors.InvalidRequest, match=r"duplicate_window must be .*, got 31622401"
+    ):
         RedisPublisher(client, duplicate_window=31_622_401)
-    with pytest.raises(trypact.errors.InvalidRequest, match="replicas: is 101; allowed: 0 to 100"):
+    with pytest.raises(
+        trypact.errors.InvalidRequest, match="replicas must be between 0 and 100, got 101"
+    ):
         RedisPublisher(client, replicas=101)
     RedisPublisher(client, duplicate_window=31_622_400, replicas=100)
 

@@ -173,7 +173,7 @@ def test_subscription_passes_on_the_keys_the_tag_and_the_id_of_a_foreign_record(
     assert subscription._decode(received) == Message(TOPIC, 17, id="cancel:17 ada", tag="cancel")
     assert records[0].headers["rocketmq.message_id"] == b"7F0001"
 
-    (shown,) = sections("docs/reference/brokers.md")["Other producers"]
+    (shown,) = sections("docs/reference/brokers.md")["Messages from other producers"]
     names: dict[str, Any] = {
         "RocketMqSubscription": RocketMqSubscription,
         "connection": RocketMqConnection("127.0.0.1:1"),
@@ -298,7 +298,7 @@ def test_clients_reject_invalid_arguments() -> None:
     connection = RocketMqConnection("127.0.0.1:1")
     with pytest.raises(InvalidRequest, match=r"group: is 'mail\.paid'"):
         RocketMqSubscription(connection, TOPIC, "mail.paid")
-    with pytest.raises(InvalidRequest, match="idle: is 9; allowed: 10 to"):
+    with pytest.raises(InvalidRequest, match=r"idle must be between 10 and .*, got 9"):
         RocketMqSubscription(connection, TOPIC, "mail", idle=9)
     assert RocketMqSubscription(connection, TOPIC, "mail", prefix="shop.").name == f"shop.{TOPIC}"
 

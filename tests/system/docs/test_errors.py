@@ -44,7 +44,7 @@ SERVICE_ERRORS: dict[str, sdk_errors.TrypactError] = {
             "order",
             State.CANCELLED,
             Decision.CANCEL,
-            reason="invalid payload: pieces: is missing",
+            reason="invalid payload: pieces is missing",
             failed_branch_id="reserve",
         )
     ),

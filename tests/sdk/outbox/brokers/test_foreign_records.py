@@ -41,7 +41,7 @@ UNREADABLE: list[tuple[bytes | None, dict[str, bytes], str]] = [
     (b"binary id", {"event": b"\x81"}, "id: is"),
     (b"raise", {"event": b"c"}, "message_id raised ValueError: bad ?"),
     (b"number", {"event": b"d"}, "allowed: a string"),
-    (b"\xff" * (PAYLOAD_BYTES_MAX + 1), {"event": b"large"}, "is 262145 bytes long"),
+    (b"\xff" * (PAYLOAD_BYTES_MAX + 1), {"event": b"large"}, "at most 262144 bytes, got 262145"),
 ]
 
 
