@@ -385,7 +385,7 @@ BEGIN
       left(substr(answer, length(before) + 1), -length(after)),
       (before || 'null' || after)::json ->> 'expires_at');
   ELSIF json_typeof(answer::json -> 'refused') IS DISTINCT FROM 'string' THEN
-    RAISE 'trypact: the answer is invalid; allowed: {"ok": RESULT} or {"refused": "REASON"}';
+    RAISE 'trypact: the answer must be {"ok": RESULT} or {"refused": "REASON"}';
   ELSIF operation = 'try' AND stored.reason <> 'no cancel' THEN
     PERFORM _trypact_update(xid, branch_id, pending, NULL,
       CASE answer::json ->> 'failed' WHEN 'true' THEN 'failed: ' ELSE 'refused: ' END
@@ -418,7 +418,7 @@ BEGIN
     WHERE xid = key_xid AND branch_id = key_branch_id RETURNING * INTO stored;
   IF NOT FOUND THEN
     RAISE serialization_failure USING
-      MESSAGE = 'trypact: the fence row was deleted while the call was read; repeat the call';
+      MESSAGE = 'trypact: the fence row was deleted while the call was read; retry the call';
   ELSIF _trypact_is_running(key_xid, key_branch_id, operation) THEN
     RAISE 'trypact: the handler of this branch is running in this transaction; roll back first';
   END IF;
@@ -462,7 +462,7 @@ DECLARE
   encoded bytea;
 BEGIN
   IF expires_at IS NOT NULL AND (operation, kind) <> ('try', 'tcc') THEN
-    RAISE 'trypact: the result has an expiry; allowed: only for the Try of a tcc branch';
+    RAISE 'trypact: only the Try of a tcc branch may return a result with an expiry';
   ELSIF operation = 'try' AND result ~ '^[[:space:]]*false[[:space:]]*$' THEN
     RAISE 'trypact: false does not refuse a Try; use trypact_refuse or {"refused": "REASON"}';
   ELSIF result ~ '^[[:space:]]*false[[:space:]]*$' THEN
@@ -503,7 +503,7 @@ BEGIN
   IF operation IN ('try', 'confirm', 'cancel', 'deliver') THEN
     RETURN upper(operation COLLATE "C") || '_PENDING';
   END IF;
-  RAISE 'trypact: the operation is %; allowed: try, confirm, cancel or deliver', operation;
+  RAISE 'trypact: the operation must be try, confirm, cancel or deliver, got %', operation;
 END $$;
 
 CREATE OR REPLACE FUNCTION _trypact_success_status(operation text) RETURNS text LANGUAGE sql AS $$
@@ -963,7 +963,7 @@ DECLARE
   encoded bytea := convert_to(coalesce(nullif(result, 'null'), ''), 'UTF8');
 BEGIN
   IF length(encoded) > 65536 THEN
-    RAISE 'trypact: the result has % bytes; allowed: at most 65536', length(encoded);
+    RAISE 'trypact: the result must have at most 65536 bytes, got %', length(encoded);
   END IF;
   -- Raises an error unless the result is JSON.
   PERFORM nullif(result, '')::json;
@@ -1014,7 +1014,7 @@ BEGIN
   IF instant LIKE '____-__-__T__:__:__.______Z' IS NOT FALSE THEN
     RETURN extract(epoch FROM instant::timestamp) * 1000000;
   ELSIF instant !~ '^[0-9]{4}-[0-9-]{5}T[0-9:]{8}([.][0-9]+)?(Z|[+]00:00)$' THEN
-    RAISE 'trypact: an instant is invalid; allowed: UTC, as in 2026-01-01T00:00:00Z';
+    RAISE 'trypact: a timestamp must be in UTC, as in 2026-01-01T00:00:00Z';
   END IF;
   RETURN extract(epoch FROM left(split_part(rtrim(instant, 'Z'), '+', 1), 26)::timestamp)
     * 1000000;

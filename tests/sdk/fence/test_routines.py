@@ -251,9 +251,9 @@ def test_invalid_results_raise_and_leave_no_row(session: Session) -> None:
         ("tcc", ("ok", '"' + "ü" * (RESULT_BYTES_MAX // 2 - 1) + 'x"'), "at most 65536"),
         ("tcc", ("ok", "reserved"), "(?i)json"),
         ("tcc", ("ok", '1, "refused": "no"'), "(?i)json"),
-        ("tcc", ("ok_until", "1", "2030-01-01 00:00:00"), "allowed: UTC"),
+        ("tcc", ("ok_until", "1", "2030-01-01 00:00:00"), "timestamp must be in UTC"),
         ("tcc", ("ok_until", "1", "2030-13-41T00:00:00Z"), "(?i)UTC|range|datetime"),
-        ("saga", ("ok_until", "1", instant(FUTURE_US)), "only for the Try of a tcc branch"),
+        ("saga", ("ok_until", "1", instant(FUTURE_US)), "only the Try of a tcc branch may return"),
     ]:
         with pytest.raises(DatabaseError, match=message):
             session.answer(body("try", kind=kind), lambda: outcome)  # noqa: B023
@@ -528,7 +528,7 @@ def test_goose_format_encloses_each_routine(dialect: str) -> None:
 
 
 def test_walk_through_of_the_guide_gives_its_answers(postgres_url: str) -> None:
-    section = sections("docs/how-to/http-participants.md")["Without a library"]
+    section = sections("docs/how-to/http-participants.md")["Participants without a library"]
     blocks = [block.text for block in section if block.language == "sql"]
     run_client(postgres_url, routines.script("postgresql"))
     run_client(postgres_url, "CREATE TABLE stock AS SELECT 10 AS sellable, 0 AS reserved")

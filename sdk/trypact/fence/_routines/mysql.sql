@@ -516,7 +516,7 @@ BEGIN
     SET reason = JSON_EXTRACT(answer, '$.refused');
     IF reason IS NULL OR reason NOT LIKE '"%' THEN
       SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-        'trypact: the answer is invalid; allowed: {"ok": RESULT} or {"refused": "REASON"}';
+        'trypact: the answer must be {"ok": RESULT} or {"refused": "REASON"}';
     ELSEIF operation = 'try' THEN
       SET reason = JSON_UNQUOTE(reason);
       CALL _trypact_shorten(reason);
@@ -555,7 +555,7 @@ BEGIN
     FROM trypact_fence f WHERE f.xid = xid AND f.branch_id = branch_id FOR UPDATE;
   IF status IS NULL THEN
     SIGNAL SQLSTATE '40001' SET MESSAGE_TEXT =
-      'trypact: the fence row was deleted while the call was read; repeat the call';
+      'trypact: the fence row was deleted while the call was read; retry the call';
   ELSEIF reason LIKE 'running in %' AND status LIKE '%PENDING' THEN
     -- No answer is safe, because an unknown part of the handler's writes is committed.
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
@@ -626,7 +626,7 @@ BEGIN
   DECLARE encoded MEDIUMBLOB;
   IF expires_at IS NOT NULL AND (operation <> 'try' OR kind <> 'tcc') THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: the result has an expiry; allowed: only for the Try of a tcc branch';
+      'trypact: only the Try of a tcc branch may return a result with an expiry';
   ELSEIF operation = 'try' AND result REGEXP '^[[:space:]]*false[[:space:]]*$' THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
       'trypact: false does not refuse a Try; use trypact_refuse or {"refused": "REASON"}';
@@ -747,7 +747,7 @@ CREATE PROCEDURE _trypact_pending_status(
 BEGIN
   IF FIELD(CAST(operation AS BINARY), 'try', 'confirm', 'cancel', 'deliver') = 0 THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: the operation is invalid; allowed: try, confirm, cancel or deliver';
+      'trypact: the operation must be try, confirm, cancel or deliver';
   END IF;
   SET pending = CONCAT(UPPER(operation), '_PENDING');
 END $$
@@ -781,7 +781,7 @@ BEGIN
   -- Without a strict SQL mode, the insert would cut them.
   IF LENGTH(xid) > 128 OR LENGTH(branch_id) > 64 OR LENGTH(action) > 129 OR LENGTH(kind) > 8 THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: xid, branch_id, action or kind is too long; allowed: 128, 64, 129 and 8 bytes';
+      'trypact: xid, branch_id, action and kind must have at most 128, 64, 129 and 8 bytes';
   END IF;
   -- Each call postpones the cleanup of an existing row, because the call can be replayed for some
   -- minutes. The row always changes, because only then it counts as two rows with every driver.
@@ -1231,7 +1231,7 @@ BEGIN
   DECLARE instant BIGINT;
   IF LENGTH(result) > 65536 THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: the result is too large; allowed: at most 65536 bytes';
+      'trypact: the result must have at most 65536 bytes';
   END IF;
   SET encoded = COALESCE(NULLIF(CAST(result AS BINARY), 'null'), '');
   -- JSON_VALID rejects some valid JSON. So it is not used if 32 levels of nesting are possible, and
@@ -1240,7 +1240,7 @@ BEGIN
     IF NOT JSON_VALID(result)
       AND NOT JSON_VALID(REGEXP_REPLACE(REPLACE(result, x'5C75', x'5C6E'), '[0-9]+', '1'))
     THEN
-      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'trypact: the result is invalid; allowed: JSON';
+      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'trypact: the result must be valid JSON';
     END IF;
   END IF;
   IF expires_at IS NOT NULL THEN
@@ -1298,7 +1298,7 @@ BEGIN
   END IF;
   IF microseconds IS NULL THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: an instant is invalid; allowed: UTC, as in 2026-01-01T00:00:00Z';
+      'trypact: a timestamp must be in UTC, as in 2026-01-01T00:00:00Z';
   END IF;
 END $$
 
