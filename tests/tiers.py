@@ -4,8 +4,9 @@
 * `combinations` (`make soak`): the case repeats a test with another server or driver, and the rule
   of combinations.py has not selected it.
 * `lint` (`make lint`): the test has the marker `reads_repository`, and needs no program.
-* `quick` (`make test`): quick.txt lists the test's file, and the test needs no program of
-  `PROGRAMS`. It has none of the markers `SLOW`, unless it is also marked `smoke`.
+* `quick` (`make test`): slow.txt does not list the test's file, and the test needs no program of
+  `PROGRAMS`. It has none of the markers `SLOW`, unless it is also marked `smoke`. This is the
+  default, so a new test runs without further steps.
 * `extended` (added by `make test-all`): all other tests.
 
 A test gets its markers from its fixtures and parameters, or declares them itself. The tiers cannot
@@ -107,7 +108,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Keep `make test` from importing the files of which it would run nothing."""
     if config.getoption("markexpr") != "quick":
         return None
-    return None if collection_path in _quick_paths(config.rootpath) else True
+    return None if collection_path in _quick_paths(config) else True
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -128,7 +129,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
         if "soak" not in markers[item]
     )
     for item in items:
-        tier = _tier(markers[item], is_listed=item.path in _quick_paths(config.rootpath))
+        tier = _tier(markers[item], is_in_slow_file=item.path in slow_files(config.rootpath))
         # `make test` keeps its crash on SQLite, even if the rule selects a server for that test.
         is_kept = tier == "quick" and "smoke" in markers[item]
         item.add_marker("combinations" if item.nodeid in combinations and not is_kept else tier)
@@ -168,7 +169,12 @@ def pytest_runtest_teardown() -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print the number of skipped tests for each reason, and the command to install programs."""
+    """Print which tests did not run, and the commands that run them."""
+    if terminalreporter.config.getoption("markexpr") == "quick":
+        terminalreporter.line(
+            "Not run: the files in tests/slow.txt, and the tests that need a server, start "
+            "processes or are marked as slow. `make test-all` runs them."
+        )
     reasons = [report.longrepr[2] for report in terminalreporter.stats.get("skipped", ())]
     # A test that needs two missing programs counts for both.
     skipped = Counter(each for one in reasons for each in one.removeprefix("Skipped: ").split(_AND))
@@ -180,7 +186,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.line(f"To run them {install_command(missing)}")
 
 
-def _tier(markers: set[str], *, is_listed: bool) -> str:
+def _tier(markers: set[str], *, is_in_slow_file: bool) -> str:
     if "soak" in markers:
         return "soak"
     if markers & {*PROGRAMS, "rocketmq"}:
@@ -188,25 +194,25 @@ def _tier(markers: set[str], *, is_listed: bool) -> str:
     if "reads_repository" in markers:
         return "lint"
     is_slow = markers & SLOW and "smoke" not in markers
-    return "quick" if is_listed and not is_slow else "extended"
-
-
-def quick_files(root: Path) -> set[Path]:
-    """Return the files that quick.txt lists. Raises UsageError if a line matches no file."""
-    files: set[Path] = set()
-    for line in (root / "tests/quick.txt").read_text().splitlines():
-        if line and not line.startswith("#"):
-            matches = set((root / "tests").glob(line))
-            if not matches:
-                raise pytest.UsageError(f"tests/quick.txt: no file matches {line}")
-            files |= matches
-    return files
+    return "extended" if is_slow or is_in_slow_file else "quick"
 
 
 @cache
-def _quick_paths(root: Path) -> set[Path]:
-    """Return the listed files, and the folders that contain them."""
-    return {path for file in quick_files(root) for path in (file, *file.parents)}
+def slow_files(root: Path) -> set[Path]:
+    """Return the files that slow.txt lists. Raises UsageError if one of them does not exist."""
+    lines = (root / "tests/slow.txt").read_text().splitlines()
+    names = [line for line in lines if line and not line.startswith("#")]
+    if missing := [name for name in names if not (root / "tests" / name).is_file()]:
+        raise pytest.UsageError(f"tests/slow.txt lists files that do not exist: {missing}")
+    return {root / "tests" / name for name in names}
+
+
+@cache
+def _quick_paths(config: pytest.Config) -> set[Path]:
+    """Return the test files that slow.txt does not list, and the folders that contain them."""
+    tests = config.rootpath / "tests"
+    files = {file for pattern in config.getini("python_files") for file in tests.rglob(pattern)}
+    return {path for file in files - slow_files(config.rootpath) for path in (file, *file.parents)}
 
 
 def _markers(item: pytest.Item) -> set[str]:

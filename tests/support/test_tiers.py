@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.repository import ROOT
-from tests.tiers import quick_files
+from tests.tiers import slow_files
 
 SAMPLE = """
 import subprocess, sys
@@ -44,9 +44,9 @@ def run(tmp_path: Path, processes: None) -> Run:
     """Runs the sample with an empty PATH, and returns the output."""
     folder = tmp_path / "tests"
     folder.mkdir()
-    (folder / "quick.txt").write_text("# A comment.\n\ntest_sample.py\n")
+    (folder / "slow.txt").write_text("# A comment.\n\ntest_listed.py\n")
     (folder / "test_sample.py").write_text(SAMPLE)
-    (folder / "test_unlisted.py").write_text("def test_unlisted(): ...")
+    (folder / "test_listed.py").write_text("def test_listed(): ...")
     command = [sys.executable, "-m", "pytest", "-p", "tests.tiers", "-q", "--tb=line", "-rpfE"]
     variables = {"PATH": "", "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
@@ -72,18 +72,34 @@ def test_quick_tier_fails_tests_with_undeclared_needs(run: Run) -> None:
         assert f"the test needs `@pytest.mark.{marker}`" in output
 
 
-def test_quick_tier_does_not_import_an_unlisted_file(run: Run, tmp_path: Path) -> None:
-    (tmp_path / "tests/test_unlisted.py").write_text("import a_missing_package")
+@pytest.mark.parametrize("name", ["test_new.py", "new_test.py", "new_folder/test_new.py"])
+def test_quick_tier_runs_a_new_file(run: Run, tmp_path: Path, name: str) -> None:
+    file = tmp_path / "tests" / name
+    file.parent.mkdir(exist_ok=True)
+    file.write_text("def test_added(): assert False")
 
-    assert names_with("PASSED", run("-m", "quick", "-k", "plain")) == {"plain"}
+    assert names_with("FAILED", run("-m", "quick", "-k", "added")) == {"added"}
 
 
-def test_quick_list_is_rejected_when_a_file_is_missing(tmp_path: Path) -> None:
+def test_quick_tier_does_not_import_a_listed_file(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "tests/test_listed.py").write_text("import a_missing_package")
+
+    output = run("-m", "quick", "-k", "plain")
+
+    assert names_with("PASSED", output) == {"plain"}
+    assert "Not run: the files in tests/slow.txt" in output
+
+
+@pytest.mark.parametrize("line", ["test_renamed.py", "test_*.py"])
+def test_slow_list_rejects_a_missing_file_and_a_pattern(tmp_path: Path, line: str) -> None:
     (tmp_path / "tests").mkdir()
-    (tmp_path / "tests/quick.txt").write_text("test_renamed.py")
+    (tmp_path / "tests/test_sample.py").touch()
+    (tmp_path / "tests/slow.txt").write_text(line)
 
-    with pytest.raises(pytest.UsageError, match="no file matches test_renamed"):
-        quick_files(tmp_path)
+    with pytest.raises(pytest.UsageError, match="lists files that do not exist") as caught:
+        slow_files(tmp_path)
+
+    assert line in str(caught.value)
 
 
 def test_combinations_tier_has_the_driver_that_is_not_selected(run: Run) -> None:
@@ -93,7 +109,7 @@ def test_combinations_tier_has_the_driver_that_is_not_selected(run: Run) -> None
 def test_extended_tier_names_missing_programs(run: Run) -> None:
     output = run("-m", "extended")
 
-    assert names_with("PASSED", output) == {"long", "unlisted"}
+    assert names_with("PASSED", output) == {"long", "listed"}
     assert (
         "2  missing redis\nTo run them on Debian or Ubuntu: sudo apt-get install redis-" in output
     )
@@ -102,5 +118,5 @@ def test_extended_tier_names_missing_programs(run: Run) -> None:
 def test_require_all_fails_tests_of_missing_programs(run: Run) -> None:
     output = run("-m", "extended or lint", "--require-all")
 
-    assert names_with("PASSED", output) == {"long", "unlisted", "files"}
+    assert names_with("PASSED", output) == {"long", "listed", "files"}
     assert names_with("ERROR", output) == {"fixture", "parameter[redis]"}
