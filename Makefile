@@ -48,8 +48,6 @@ PYTEST = $(BIN)/pytest -n $(JOBS) --dist worksteal
 test: JOBS = 2
 test: $(TEST_PACKAGES) ## Run the fast tests, which need only Python
 	@$(PYTEST) -m quick $(ARGS)
-	@echo "'make test-all' adds the tests with database servers, brokers, a browser"
-	@echo "or Node, the tests that start or kill processes, and the other slow tests."
 
 .PHONY: test-all
 test-all: servers ## Run all tests except soak; as root it installs the servers first
@@ -189,20 +187,23 @@ requirements: .venv/.dev ## Pin all dependencies; newest versions: ARGS=--upgrad
 			--output-file requirements/$$group.txt; \
 	done
 
+# A copy of the repository, in which the packages have absolute links.
+RELEASE := build/release
+
 .PHONY: dist
 dist: .venv/.dev ## Build all packages and the chart, and try each in an empty project
-	rm -rf dist && mkdir -p dist/{python,helm,java,npm}
-	$(BIN)/uv build --quiet --all-packages --no-create-gitignore --out-dir dist/python
+	rm -rf dist $(RELEASE) && mkdir -p dist/{python,helm,java,npm}
+	$(PYTHON_IN_VENV) -m tools.release_sources $(RELEASE)
+	$(BIN)/uv build --quiet --all-packages --no-create-gitignore --project $(RELEASE) \
+		--python $(PYTHON_IN_VENV) --out-dir dist/python
 	$(WITH_HELM) helm package deploy/helm --destination dist/helm
 	@# The files of a release need distinct names, and npm's archive has the same one.
 	chart="$$(ls dist/helm/*.tgz)"; mv "$$chart" "$${chart%.tgz}-chart.tgz"
 	$(PYTHON_IN_VENV) tools/library_sql.py --check
-	rm -rf sdk/java/target sdk/typescript/dist sdk/typescript/sql
-	mvn -q -B -f sdk/java -P dist package -Dmaven.test.skip
-	cp sdk/java/target/trypact-*.jar dist/java/
-	@# The guides find the library as target/trypact-*.jar.
-	rm sdk/java/target/trypact-*-{sources,javadoc}.jar
-	cd sdk/typescript && npm ci --silent && npm pack --silent --pack-destination ../../dist/npm
+	mvn -q -B -f $(RELEASE)/sdk/java -P dist package -Dmaven.test.skip
+	cp $(RELEASE)/sdk/java/target/trypact-*.jar dist/java/
+	cd $(RELEASE)/sdk/typescript && npm ci --silent \
+		&& npm pack --silent --pack-destination "$(CURDIR)/dist/npm"
 	@tools/try_dist.sh
 	@tools/try_libraries.sh
 	@$(WITH_HELM) tools/try_chart.sh

@@ -1,9 +1,9 @@
-"""Checks the versions and names of a release: `python3 tools/check_release.py TAG`.
+"""Checks the versions and names of a release: `python3 -m tools.check_release TAG`.
 
 Each package must have the version of the tag. A variable such as PUBLISH_NPM switches the
 publication of a package on, and has the name under which the owner publishes it. The package must
-have that name, and no placeholder. The script runs in the root of the repository, and needs only
-the standard library.
+have that name, and a package with links needs the repository's address. The script runs in the root
+of the repository, and needs only the standard library.
 """
 
 import json
@@ -14,8 +14,9 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from tools.release_sources import repository_url
+
 GUIDE = "docs/how-to/release.md#names-to-choose"
-PLACEHOLDER_DOMAIN = "trypact.example"
 PYPROJECT = "pyproject.toml"
 SHOP_PYPROJECT = "participants/pyproject.toml"
 CHART = "deploy/helm/Chart.yaml"
@@ -30,7 +31,9 @@ FORMS = {
     "PUBLISH_CHART": (r"ghcr\.io(/[a-z0-9._-]+)+", "ghcr.io/acme/charts"),
     "PUBLISH_MAVEN": (r"[\w-]+(\.[\w-]+)+", "io.github.acme"),
     "PUBLISH_NPM": (r"@[a-z0-9._-]+/[a-z0-9._-]+", "@acme/trypact"),
+    "PUBLISH_SITE": (r"https://[\w.-]+(/\S*)?", "https://acme.github.io/trypact/"),
 }
+NEED_REPOSITORY_URL = ("PUBLISH_PYPI", "PUBLISH_MAVEN", "PUBLISH_NPM")
 
 
 def field(path: str, name: str) -> str:
@@ -60,6 +63,7 @@ def expected_names(variable: str, name: str) -> list[tuple[str, str, str]]:
         "PUBLISH_CHART": [],
         "PUBLISH_MAVEN": [(POM, "groupId", name)],
         "PUBLISH_NPM": [(PACKAGE_JSON, "name", name)],
+        "PUBLISH_SITE": [],
     }[variable]
 
 
@@ -72,19 +76,27 @@ def name_errors(variable: str, name: str) -> Iterator[str]:
         found = field(path, key)
         if found != expected:
             yield f"{path}: {key} is {found}, but {variable} needs {expected}. Rename the package."
-        if PLACEHOLDER_DOMAIN in Path(path).read_text():
-            yield f"{path}: {PLACEHOLDER_DOMAIN} is a placeholder. Write the project's address."
+
+
+def address_errors(variables: Mapping[str, str]) -> Iterator[str]:
+    needing = ", ".join(filter(variables.get, NEED_REPOSITORY_URL))
+    try:
+        if not repository_url() and needing:
+            yield f"{PYPROJECT}: repository-url is empty. Set it, or unset {needing}."
+    except ValueError as error:
+        yield str(error)
 
 
 def chart_errors(chart_folder: str, image: str) -> Iterator[str]:
     if not image:
         yield "PUBLISH_CHART needs PUBLISH_IMAGE, because the chart runs that image. Set both."
     elif image == f"{chart_folder}/{field(CHART, 'name')}":
-        yield f"PUBLISH_CHART: the chart would replace the image {image}. Append /charts."
+        yield f"The chart would replace the image {image}. Append /charts to PUBLISH_CHART."
 
 
 def errors(tag: str, variables: Mapping[str, str]) -> Iterator[str]:
     yield from version_errors(tag)
+    yield from address_errors(variables)
     for variable in FORMS:
         if name := variables.get(variable):
             yield from name_errors(variable, name)

@@ -1,5 +1,5 @@
 # Builds a release. Each variable PUBLISH_* of the repository switches one publishing job on, and
-# has the name of its package; see docs/how-to/release.md.
+# has the name under which it publishes; see docs/how-to/release.md.
 name: Release
 
 on:
@@ -20,13 +20,14 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: python3 tools/check_release.py "$GITHUB_REF_NAME"
+      - run: python3 -m tools.check_release "$GITHUB_REF_NAME"
         env:
           PUBLISH_PYPI: ${{ vars.PUBLISH_PYPI }}
           PUBLISH_IMAGE: ${{ vars.PUBLISH_IMAGE }}
           PUBLISH_CHART: ${{ vars.PUBLISH_CHART }}
           PUBLISH_MAVEN: ${{ vars.PUBLISH_MAVEN }}
           PUBLISH_NPM: ${{ vars.PUBLISH_NPM }}
+          PUBLISH_SITE: ${{ vars.PUBLISH_SITE }}
 
   build:
     name: Build the packages and try them in empty projects
@@ -164,7 +165,8 @@ jobs:
           server-id: central
           server-username: CENTRAL_USERNAME
           server-password: CENTRAL_PASSWORD
-      - run: mvn -B -f sdk/java -P dist,central deploy -Dmaven.test.skip
+      - run: python3 -m tools.release_sources build/release
+      - run: mvn -B -f build/release/sdk/java -P dist,central deploy -Dmaven.test.skip
         env:
           CENTRAL_USERNAME: ${{ secrets.CENTRAL_USERNAME }}
           CENTRAL_PASSWORD: ${{ secrets.CENTRAL_PASSWORD }}
@@ -192,3 +194,30 @@ jobs:
           registry-url: https://registry.npmjs.org
           package-manager-cache: false
       - run: npm publish ./dist/npm/*.tgz --access public
+
+  site:
+    name: Publish the documentation site
+    if: vars.PUBLISH_SITE != ''
+    needs: build
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    environment:
+      name: github-pages
+      url: ${{ vars.PUBLISH_SITE }}
+    permissions:
+      contents: read
+      id-token: write
+      pages: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make setup build/mermaid.min.js
+      - run: .venv/bin/python tools/docs_site.py build
+      - uses: actions/upload-pages-artifact@v4
+        with:
+          path: build/site/html
+      - uses: actions/deploy-pages@v4

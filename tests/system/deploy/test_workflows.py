@@ -6,17 +6,20 @@ import shlex
 import shutil
 import subprocess
 import tomllib
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hatchling.metadata.core import ProjectMetadata
+from hatchling.metadata.spec import get_core_metadata_constructors
 from ruamel.yaml import YAML
 
 from tests.support.repository import ROOT, files, read
 from tests.support.servers.programs import require
 from tests.system.soak.parts import PARTS, PYTEST_PARTS
 from tests.system.soak.suites import CRASH_TESTS
-from tools import check_release, library_versions
+from tools import check_release, library_versions, release_sources
 
 pytestmark = pytest.mark.reads_repository
 
@@ -27,7 +30,9 @@ CHOSEN = {
     "PUBLISH_CHART": "ghcr.io/acme/charts",
     "PUBLISH_MAVEN": "io.github.acme",
     "PUBLISH_NPM": "@acme/trypact",
+    "PUBLISH_SITE": "https://acme.test/docs/",
 }
+ADDRESS = "https://acme.test/acme/trypact"
 TAG = "v" + tomllib.loads(read("pyproject.toml").text)["project"]["version"]
 
 
@@ -170,7 +175,7 @@ def renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / path, path)
         rewrite(path, name_field, name)
-        rewrite(path, r"trypact\.example", "acme.test", count=0)
+    rewrite(check_release.PYPROJECT, "repository-url = .*", f'repository-url = "{ADDRESS}"')
 
 
 def test_release_check_accepts_this_version(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,8 +199,9 @@ def test_release_check_accepts_this_version(monkeypatch: pytest.MonkeyPatch) -> 
         (check_release.VALUES, "ghcr.io/acme/", "", "PUBLISH_IMAGE needs"),
         (check_release.POM, "io.github.acme", "trypact", "PUBLISH_MAVEN needs"),
         (check_release.PACKAGE_JSON, "@acme/", "", "PUBLISH_NPM needs"),
-        (check_release.POM, "<url>", "<url>trypact.example", "is a placeholder"),
-        (check_release.PACKAGE_JSON, '"url": "', '"url": "trypact.example', "is a placeholder"),
+        (check_release.PYPROJECT, ADDRESS, "", "repository-url is empty"),
+        (check_release.PYPROJECT, ADDRESS, f"{ADDRESS}.git", "must have the form https://"),
+        (check_release.PYPROJECT, ADDRESS, "acme/trypact", "must have the form https://"),
     ],
 )
 def test_release_check_names_the_file_with_a_wrong_version_or_name(
@@ -226,6 +232,48 @@ def test_release_check_rejects_a_wrong_variable(variable: str, value: str, named
 
     assert variable in error
     assert named in error
+
+
+def prepare_sources(folder: Path, address: str) -> Path:
+    """Run `tools.release_sources` on the packages' metadata alone, and return the copy."""
+    metadata = [*release_sources.READMES, *release_sources.PYPROJECTS, "LICENSE"]
+    for path in [*metadata, *release_sources.WITH_PLACEHOLDER, "participants/LICENSE"]:
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / path, folder / path)
+    rewrite(f"{folder}/pyproject.toml", "repository-url = .*", f'repository-url = "{address}"')
+    subprocess.run(["git", "init", "--quiet"], cwd=folder, check=True)
+    with chdir(folder):
+        release_sources.main(Path("copy"))
+    return folder / "copy"
+
+
+@pytest.mark.parametrize("package", [".", "participants"])
+def test_python_package_links_to_existing_files_of_the_tag(package: str, tmp_path: Path) -> None:
+    copy = prepare_sources(tmp_path, ADDRESS)
+
+    metadata = get_core_metadata_constructors()["2.4"](ProjectMetadata(str(copy / package), None))
+
+    assert f"\nProject-URL: Source, {ADDRESS}\n" in metadata
+    assert re.findall(r"\]\((?!https?://|#)[^)]*\)", metadata) == []
+    paths = re.findall(rf"{ADDRESS}/(?:blob|raw)/{TAG}/([^\s)#]+)", metadata)
+    assert len(paths) > 2
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_release_sources_show_pictures_and_have_no_placeholder(tmp_path: Path) -> None:
+    copy = prepare_sources(tmp_path, ADDRESS)
+
+    assert re.search(rf"!\[.*\]\({ADDRESS}/raw/{TAG}/docs/", (copy / "README.md").read_text())
+    for path in release_sources.WITH_PLACEHOLDER:
+        assert f"{ADDRESS}.git" in (copy / path).read_text()
+        assert "trypact.example" not in (copy / path).read_text()
+
+
+def test_release_sources_are_unchanged_without_an_address(tmp_path: Path) -> None:
+    copy = prepare_sources(tmp_path, "")
+
+    for path in ("README.md", "pyproject.toml"):
+        assert (copy / path).read_text() == (tmp_path / path).read_text()
 
 
 def test_release_guide_lists_the_files_of_each_name() -> None:
