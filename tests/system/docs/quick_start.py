@@ -1,0 +1,80 @@
+"""Runs the README's quick start in a sandbox."""
+
+import re
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import trypact
+
+from tests.support.pages import sections
+from tests.support.sandbox import Sandbox
+from tests.support.servers.process import ServerProcess, free_port
+from tests.support.waiting import SECONDS_MAX, wait_until
+
+README = sections("README.md")
+*SET_UP, ORDERS, RESPONSES, QUERIES, ROWS = README["Quick start"]
+FIRST_ORDER, _, REFUSED_ORDER = ORDERS.text.splitlines()
+
+
+class QuickStart:
+    """The four processes of the quick start, on free ports."""
+
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.processes: dict[str, ServerProcess] = {}
+        self._sandbox = sandbox
+        self._port = str(free_port())
+
+    def start(self) -> None:
+        commands = "".join(block.text for block in SET_UP).replace("8081", self._port)
+        dev, stock, wallet, orders = re.findall(r"(?m)^(.*) &$", commands)
+        assert dev == "trypact dev"
+        self.processes = {
+            "coordinator": self._sandbox.start_coordinator(),
+            "stock": self._sandbox.start(stock),
+            "wallet": self._sandbox.start(wallet),
+            "orders": self._sandbox.terminal(orders, "Uvicorn running"),
+        }
+        for name in ("stock", "wallet", "orders"):
+            self.processes["coordinator"].wait_for(f'"register endpoint", "target": "{name}"')
+        # The coordinator logs a registration before it saves it.
+        actions = {"stock.reserve", "wallet.pay", "orders.local_commit"}
+        with trypact.SyncClient(self._sandbox.address) as client:
+            wait_until(lambda: actions <= set(client.actions()))
+
+    def kill(self) -> None:
+        for process in self.processes.values():
+            process.kill()
+
+    def run(self, commands: str) -> str:
+        return "".join(map(self._sandbox.run, commands.replace("8081", self._port).splitlines()))
+
+    def stock_sql(self, statement: str) -> str:
+        return self.run(f'sqlite3 stock.db "{statement}"')
+
+    def wait_until_closed(self) -> None:
+        # The coordinator waits 20 s for the report of a killed order service.
+        seconds = 20 + SECONDS_MAX
+        wait_until(lambda: not self.run("trypact tx list --open -o ids"), seconds_max=seconds)
+
+    def check_output(self) -> None:
+        assert self.run(ORDERS.text) == RESPONSES.text
+        self.wait_until_closed()
+        assert self.run(QUERIES.text) == ROWS.text
+
+    @contextmanager
+    def in_background(self, order: str) -> Iterator[None]:
+        """Place an order, which may fail, while the block runs."""
+        with ThreadPoolExecutor() as threads:
+            threads.submit(self.run, order)
+            yield
+
+    @contextmanager
+    def between_tries(self, order: str) -> Iterator[None]:
+        """Run the block while an order holds its tea and waits for the wallet."""
+        self.processes["wallet"].signal(signal.SIGSTOP)
+        with self.in_background(order):
+            wait_until(lambda: int(self.stock_sql("SELECT held FROM products")))
+            yield
+            self.processes["wallet"].signal(signal.SIGCONT)
