@@ -29,7 +29,7 @@ def rows(tmp_path: Path) -> Iterator[SqlAlchemyFence]:
 async def test_branches_page_fragment_takes_the_second_choice(
     rows: SqlAlchemyFence, car: object, booked: list[str]
 ) -> None:
-    (choosing,) = fragments("docs/how-to/branch-kinds.md", "A second choice")
+    (choosing,) = fragments("docs/how-to/branch-kinds.md", "Fallbacks")
     cars, trains = (trypact.Participant(name, fence=rows) for name in ("cars", "trains"))
     seen: list[str] = []
     cars.saga("rent", compensation=False)(lambda call, connection: car)
@@ -45,7 +45,7 @@ async def test_branches_page_fragment_takes_the_second_choice(
 async def test_branches_page_flash_sale_calls_no_wallet_when_sold_out(
     rows: SqlAlchemyFence,
 ) -> None:
-    (buying,) = fragments("docs/how-to/branch-kinds.md", "A flash sale")
+    (buying,) = fragments("docs/how-to/branch-kinds.md", "Flash sales and hot rows")
     tickets, wallet = (trypact.Participant(name, fence=rows) for name in ("tickets", "wallet"))
     seen: list[object] = []
 
@@ -94,7 +94,7 @@ async def test_branches_page_fragment_sends_notice_after_compensations(
     compensated: list[str],
 ) -> None:
     listing, begin, block = fragments(
-        "docs/how-to/branch-kinds.md", "A notice after the compensations"
+        "docs/how-to/branch-kinds.md", "Send a notice after a rollback"
     )
     trip = trypact.Participant("trip", fence=rows)
     names = {**NAMES, "trip": trip}
@@ -136,7 +136,7 @@ async def test_branches_page_fragment_sends_notice_after_compensations(
 async def test_branches_page_message_fragments_run(
     rows: SqlAlchemyFence,
 ) -> None:
-    (subscribing,) = fragments("docs/how-to/branch-kinds.md", "Messages to a topic")
+    (subscribing,) = fragments("docs/how-to/branch-kinds.md", "Topics: publish and subscribe")
     (closing,) = fragments("docs/how-to/branch-kinds.md", "Delayed messages as timers")
     points, order = (trypact.Participant(name, fence=rows) for name in ("points", "order"))
     closed: list[Any] = []

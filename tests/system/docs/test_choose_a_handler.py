@@ -20,14 +20,14 @@ pytestmark = pytest.mark.processes
 BLOCKS = {
     heading: sections(page)[heading]
     for page, heading in (
-        ("docs/how-to/participants.md", "The example"),
-        ("docs/how-to/participants.md", "A counter"),
-        ("docs/how-to/participants.md", "Functions"),
+        ("docs/how-to/participants.md", "Participant setup"),
+        ("docs/how-to/participants.md", "Counters"),
+        ("docs/how-to/participants.md", "Try, Confirm and Cancel functions"),
         ("docs/how-to/participants.md", "Batch handlers"),
     )
 }
-FORMS = ("A counter", "Functions", "Batch handlers")
-TABLE, SET_UP = BLOCKS["The example"]
+FORMS = ("Counters", "Try, Confirm and Cancel functions", "Batch handlers")
+TABLE, SET_UP = BLOCKS["Participant setup"]
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +51,7 @@ def participant_of(form: str, name: str, engine: Engine) -> trypact.Participant:
     """Run the code of a form. It uses the SQL of the functions."""
     names: dict[str, Any] = {"__name__": __name__, "engine": engine}
     exec(SET_UP.text, names)
-    exec(BLOCKS["Functions"][0].text, names)
+    exec(BLOCKS["Try, Confirm and Cancel functions"][0].text, names)
     shop = names["shop"] = trypact.Participant(name, fence=names["fence"])
     for block in BLOCKS[form]:
         exec(block.text, names)
@@ -95,7 +95,7 @@ async def test_form_sells_exactly_the_stock(form: str, coordinator: str, engine:
 
     assert Counter(outcomes) == {"confirmed": 12, "out_of_stock": 18}
     codes = ["invalid_amount", "confirmed", "not_found"]
-    assert list(invalid) == (codes if form == "A counter" else ["out_of_stock"] * 3)
+    assert list(invalid) == (codes if form == "Counters" else ["out_of_stock"] * 3)
     assert stock(engine) == [("cup", 88, 0), ("tea", 1, 0)]
 
 

@@ -35,13 +35,13 @@ async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     page = sections("docs/tutorial/first-transaction.md")
     coordinator = sandbox.start_coordinator()
 
-    *_, start, list_participants = page["A participant"]
-    sandbox.save(page["A participant"])
+    *_, start, list_participants = page["Write two participants"]
+    sandbox.save(page["Write two participants"])
     _, account = (sandbox.terminal(line, REGISTERED) for line in start.text.splitlines())
     participants = sandbox.run(list_participants.text)
     assert all(name in participants for name in ("stock", "account")), participants
 
-    blocks = page["A transaction"]
+    blocks = page["Run a transaction"]
     sandbox.save(blocks)
     lengthen_timeouts(sandbox.folder / "order.py")
     for command, output in zip(blocks[1::2], blocks[2::2], strict=True):
@@ -52,7 +52,7 @@ async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     assert "order-1" in sandbox.run(list_transactions)
     assert "insufficient_funds" in sandbox.run(show)
 
-    order, inspect, order_again, confirmed, count, counted = page["Crash and recovery"]
+    order, inspect, order_again, confirmed, count, counted = page["Crash recovery and retries"]
     account.kill()
     waiting = asyncio.create_task(asyncio.to_thread(sandbox.run, order.text))
     list_stuck, explain_order = inspect.text.splitlines()
@@ -66,7 +66,7 @@ async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     assert sandbox.run(order_again.text) == confirmed.text
     assert sandbox.run(count.text) == counted.text
 
-    order, damage, confirming, inspect, repair, count, counted = page["A stuck transaction"]
+    order, damage, confirming, inspect, repair, count, counted = page["Repair a stuck transaction"]
     account.kill()
     waiting = asyncio.create_task(asyncio.to_thread(sandbox.run, order.text))
     await asyncio.to_thread(wait_until, lambda: sandbox.run(count.text) == "tea|6|1\n")
