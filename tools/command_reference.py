@@ -13,7 +13,7 @@ from definition_list import definition
 from trypact_coordinator.cli.main import cli
 
 HEAD = """\
-# Commands
+# CLI command reference
 
 All commands of `trypact` with the texts of `--help`. [Command line](cli.md) describes exit codes,
 output formats and common options. The flags of `serve` and `dev` can also be set in a file or in

@@ -19,15 +19,15 @@ from trypact_coordinator.core.transaction import (
     State,
 )
 
-HEAD = """# State machines
+HEAD = """# Transaction and branch state machines
 
 The coordinator has one transition table for transactions and one for branches. A transition that is
 in neither table raises `InvariantViolated`, which freezes the transaction.
-[The protocol](protocol.md) describes the rules.
+The [transaction protocol](protocol.md) describes the rules.
 """
 
 TRANSACTION_TEXT = """
-## Transaction
+## Transaction states
 
 A transaction is undecided in `TRYING`. The decision is one compare-and-set in the journal and never
 changes. A transaction is *settled* in `CONFIRMED` and `CANCELLED`: all its tcc and saga branches
@@ -36,10 +36,10 @@ of a transaction, not states.
 """
 
 BRANCH_TEXT = """
-## Branch
+## Branch states
 
 All kinds of branches share one table, and each diagram shows the part that one kind can reach. An
-arrow from a state to itself is a repeated call. The diagrams omit `SKIPPED`: after the decision, an
+arrow from a state to itself is a retry. The diagrams omit `SKIPPED`: after the decision, an
 operator can skip any branch that is not settled.
 """
 

@@ -33,10 +33,11 @@ from trypact_shop.flows.settle_timer import SettleTimer
 from trypact_shop.flows.ship import RECEIVED_AFTER_S, Ship
 from trypact_shop.participants.order.api.submit import OrderRequest, PricedOrder, Submission
 
-HEAD = """# Transactions of the sample application
+HEAD = """# Transactions in the sample shop
 
-Each business process needs another guarantee. A stronger one than necessary costs calls, and holds
-reservations for longer. [Reading the sample application](reading-the-sample-application.md) follows
+Each business process needs a different guarantee. A stronger guarantee than necessary costs
+calls, and holds reservations for longer.
+[Reading the sample application](reading-the-sample-application.md) follows
 one of these transactions through the code.
 
 """

@@ -26,13 +26,13 @@ PACKAGE = "trypact/v1"
 FILES = ("transaction", "initiator", "participant", "registry", "admin", "access")
 
 HEAD = f"""\
-# Wire protocol
+# gRPC API reference
 
 The gRPC services of coordinators and participants, from the files in
 [`proto/{PACKAGE}`](../../proto/{PACKAGE}). See also the
 [errors](../../coordinator/trypact_coordinator/cli/error_help.md), the
 [limits](limits.md), and
-[your own gRPC server](../how-to/http-participants.md#your-own-grpc-server).
+[your own gRPC server](../how-to/http-participants.md#custom-grpc-server).
 """
 
 # A path in google.protobuf.SourceCodeInfo.

@@ -163,7 +163,7 @@ def readable(name: str, value: int) -> str:
 
 
 CONFIGURATION_HEAD = """\
-# Configuration
+# Coordinator configuration
 
 `trypact serve` and `trypact dev` read their settings from flags, environment variables and a TOML
 file (`--config FILE`). Flags override environment variables, which override the file. The keys of
@@ -187,7 +187,7 @@ def configuration_page() -> str:
 
 
 METRICS_HEAD = """\
-# Metrics
+# Prometheus metrics
 
 The coordinator exports these metrics for Prometheus at `/metrics`; see
 [Monitoring and alerts](../how-to/monitor.md). Counters start at 0 with the process. Ages are

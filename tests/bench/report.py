@@ -18,19 +18,20 @@ _ABOUT_TCC = """\
 TCC of 4 branches at participants that do no work. CPU is in microseconds per transaction, and
 SQLite runs in the coordinator. *bytes* counts PostgreSQL's WAL or SQLite's pages."""
 _ABOUT_INCONCLUSIVE = """\
-The rounds of each figure lie [on both sides of its limit](../how-to/benchmark.md#budgets), so the
+The rounds of each figure lie
+[on both sides of its limit](../how-to/benchmark.md#performance-budgets), so the
 figure is too close to that limit for this machine to decide."""
 _ABOUT_NO_ROUNDS = """\
 *none stored* means that the figure was measured once, or that its run kept only the median. Such a
 verdict rests on one value, and rounds might show that it is
-[inconclusive](../how-to/benchmark.md#budgets)."""
+[inconclusive](../how-to/benchmark.md#performance-budgets)."""
 # Case -> the title and the description of its table.
 LOAD_TABLES = {
     "tcc": ("One coordinator", _ABOUT_TCC),
     "shop": ("Shop", "An order in the sample shop. CPU is in microseconds per order."),
 }
 PAGE = """\
-# Benchmark
+# Benchmark results
 
 This page begins with the speed of each [form of handler](../how-to/choose-a-handler.md), on a
 transfer and on a basket, and beside other systems. The later sections have the costs of each
@@ -119,7 +120,7 @@ def _budget_tables(results: BenchmarkResults) -> Iterator[Table]:
         yield _budget_table(inconclusive, _ABOUT_INCONCLUSIVE)
     shown = {one.name for one in release_budgets(results)}
     if met := [one for one in by_verdict["met"] if one.name not in shown]:
-        about = "The counts of [the last release](#last-release) are not repeated here."
+        about = "The counts of [the last release](#comparison-with-the-last-release) are not repeated here."
         yield _budget_table(met, about if shown else "")
 
 
@@ -129,7 +130,7 @@ def _budget_table(found: Sequence[Budget], about: str, notes: str = "") -> Table
     if any(not one.rounds and not one.is_count for one in found):
         about = f"{about}\n{_ABOUT_NO_ROUNDS}".strip()
     columns = ["figure", "budget", "measured", "rounds"]
-    return Table(f"Budgets that are {found[0].verdict}", about, columns, rows, notes)
+    return Table(f"Performance budgets: {found[0].verdict}", about, columns, rows, notes)
 
 
 def _range_of_rounds(budget: Budget) -> str:
@@ -149,10 +150,10 @@ def _release_table(results: BenchmarkResults) -> Table:
     loads = sorted(cells, key=lambda load: len(cells[load]) > 1)
     rows = [[load, *(cells[load].get(figure, "-") for figure in figures)] for load in loads]
     about = (
-        "[The cost of one transaction](../how-to/benchmark.md#last-release) in "
+        "[The cost of one transaction](../how-to/benchmark.md#comparison-with-the-last-release) in "
         f"{results.last_release} → now. CPU is that of all processes."
     )
-    return Table("Last release", about, ["load", *figures], rows)
+    return Table("Comparison with the last release", about, ["load", *figures], rows)
 
 
 def _load_table(results: BenchmarkResults, case: str) -> Table:

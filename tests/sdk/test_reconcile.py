@@ -493,7 +493,7 @@ async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) ->
     assert await site.stuck() == ["lost"]
     explained = " ".join((await site.cli("trypact tx explain lost")).out.split())
     assert "a is CONFIRMED in the journal and MISSING at bank" in explained
-    assert "and repeat that command" in explained
+    assert "and rerun that command" in explained
     await asyncio.to_thread(copy, site.bank.file, site.backup)
     skip = "trypact tx skip-branch lost a --reason corrected"
     assert "lacks the successful Try" in " ".join((await site.cli(skip)).out.split())
@@ -602,7 +602,7 @@ async def complete_by_hand(site: Site) -> None:
 
 async def test_runbook_repairs_a_restored_journal(site: Site) -> None:
     (mark,) = blocks("Restore the journal")
-    compare, apply, list_stuck = blocks("Lost history")
+    compare, apply, list_stuck = blocks("Lost journal history")
     await lose_history(site, lambda: copy(site.journal, site.backup))
     await site.restore_journal()
     marked = await site.cli(mark)
@@ -621,7 +621,7 @@ async def test_runbook_repairs_a_restored_journal(site: Site) -> None:
         "repeated": "LOST_TRANSACTION",
         "half-done": "LOST_TRANSACTION",
     }
-    assert "First let the initiators repeat the requests" in found.err
+    assert "First let the initiators retry the requests" in found.err
     assert "which has lost history" in (await site.cli("trypact tx show complete")).error
     too_short = await site.cli(apply.replace("--since 1d", "--since 1ms"))
     assert (too_short.code, "longer --since" in too_short.err) == (6, True)
@@ -653,7 +653,7 @@ async def test_runbook_keeps_the_money_when_the_coordinator_dies_with_the_primar
     tmp_path: Path, processes: None
 ) -> None:
     """The banks restart too, so that no heartbeat reveals the loss."""
-    _, apply, _ = blocks("Lost history")
+    _, apply, _ = blocks("Lost journal history")
     site, primary, standbys = Site(tmp_path), PostgresServer(), []
 
     def replicate_until_now() -> None:

@@ -1,4 +1,5 @@
-// Keeps a process registered with the coordinator. See "Instances" in docs/reference/http.md.
+// Keeps a process registered with the coordinator. See
+// docs/reference/http.md#instance-registration-and-heartbeats.
 
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";

@@ -193,7 +193,7 @@ async def test_journal_test_passes_on_postgres_without_privileges(
     postgres_server.execute("CREATE ROLE tester LOGIN")
     execute(postgres_url, "GRANT USAGE, CREATE ON SCHEMA public TO tester")
     url = f"{postgres_url}?user=tester"
-    command, shown = sections("docs/how-to/deploy.md")["Test a server"]
+    command, shown = sections("docs/how-to/deploy.md")["Test a database server"]
     *arguments, _ = command.text.splitlines()[-1].split()[1:]
 
     result = await run_process(*arguments, url, url)

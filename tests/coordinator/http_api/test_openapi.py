@@ -120,7 +120,7 @@ def test_examples_of_the_reference_have_the_described_fields(document: Any) -> N
 
 def test_requests_to_the_fence_match_the_reference_and_the_schemas(document: Any) -> None:
     page = (ROOT / "docs/reference/http.md").read_text()
-    section = page.partition("### Requests to the fence")[2].partition("\n## ")[0]
+    section = page.partition("### Fence requests")[2].partition("\n## ")[0]
     examples = iter(re.findall(r"(?s)```json\n(.*?)```", section))
     row = ExpiredRow("t-1", "use", "limits.use", Kind.TCC, FenceStatus.CONFIRMED)
     methods: list[tuple[str, str, FenceRequest[Any] | None]] = [

@@ -330,7 +330,7 @@ def run_recipe(inventory: Inventory, heading: str) -> None:
 
 @on(DATABASES)
 def test_ledger_of_the_guide_always_sums_up_to_its_balance(inventory: Inventory) -> None:
-    run_recipe(inventory, "A balance and its ledger")
+    run_recipe(inventory, "Balances with a ledger")
     inventory.sql("INSERT INTO wallet VALUES (1, 100)")
     inventory.sql("INSERT INTO entry VALUES (1, 100, 'deposit')")
     steps = [new_try("pay", Move(1, n))._replace(kind=Kind.SAGA) for n in (30, 20, 51, -1)]

@@ -34,7 +34,7 @@ from tests.support.repository import ROOT
 from tests.support.servers.process import free_address, free_port, start_coordinator
 from tests.support.waiting import SECONDS_MAX, until, until_settled
 
-SECTION = "A provider in Java, Go or TypeScript"
+SECTION = "Payment providers in Java, Go and TypeScript"
 PROGRAMS = {
     "java": "sdk/java/src/test/java/recipes/Cards.java",
     "go": "sdk/go/integration/abilities/cards.go",

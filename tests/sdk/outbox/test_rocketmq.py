@@ -185,7 +185,7 @@ def test_subscription_passes_on_the_keys_the_tag_and_the_id_of_a_foreign_record(
     system.tag = "x" * 64
     assert fixed_id._decode(received).read() == 17
     system.tag = "x" * 65
-    assert "tag: is 65 bytes long" in fixed_id._decode(received).reason
+    assert "tag must be at most 64 bytes, got 65" in fixed_id._decode(received).reason
 
 
 async def test_subscription_delivers_a_record_of_apaches_producer(topic: Topic) -> None:
@@ -206,7 +206,7 @@ async def test_subscription_delivers_a_record_of_apaches_producer(topic: Topic) 
     await asyncio.to_thread(send)
     await topic.publish(0, 1)
     async with topic.deliveries(message_id=key_and_tag) as deliveries:
-        with pytest.raises(InvalidRequest, match="id: is missing"):
+        with pytest.raises(InvalidRequest, match="the message has no id"):
             (await acknowledged(deliveries)).read()
         tagged = await acknowledged(deliveries)
         assert (tagged.id, tagged.tag) == ("cancel:17", "cancel")
@@ -220,7 +220,7 @@ async def test_normal_topic_accepts_only_messages_without_a_key(topic: Topic) ->
     first, second = await topic.publisher.publish([plain, keyed])
     assert first == Delivered()
     assert isinstance(second, Failed)
-    assert "has the type NORMAL, so a key would lose its order" in second.reason
+    assert "has the type NORMAL, so the messages of a key would be reordered" in second.reason
     async with topic.deliveries("normal") as deliveries:
         assert await acknowledged(deliveries) == plain
 
@@ -286,17 +286,17 @@ async def test_topic_that_rocketmq_cannot_name_is_rejected(name: str) -> None:
     connection = RocketMqConnection("127.0.0.1:1")
     (result,) = await RocketMqPublisher(connection).publish([Message(name)])
     assert isinstance(result, Failed)
-    assert "allowed in RocketMQ" in result.reason
-    with pytest.raises(InvalidRequest, match="allowed in RocketMQ"):
+    assert "a RocketMQ topic must be" in result.reason
+    with pytest.raises(InvalidRequest, match="a RocketMQ topic must be"):
         RocketMqSubscription(connection, name, "mail")
 
 
 def test_clients_reject_invalid_arguments() -> None:
     for address in ("127.0.0.1", "127.0.0.1:0", "rocketmq://127.0.0.1:8081"):
-        with pytest.raises(InvalidRequest, match="allowed: HOST:PORT"):
+        with pytest.raises(InvalidRequest, match="address must be HOST:PORT"):
             RocketMqConnection(address)
     connection = RocketMqConnection("127.0.0.1:1")
-    with pytest.raises(InvalidRequest, match=r"group: is 'mail\.paid'"):
+    with pytest.raises(InvalidRequest, match=r"group must be .*, got 'mail\.paid'"):
         RocketMqSubscription(connection, TOPIC, "mail.paid")
     with pytest.raises(InvalidRequest, match=r"idle must be between 10 and .*, got 9"):
         RocketMqSubscription(connection, TOPIC, "mail", idle=9)

@@ -24,8 +24,8 @@ from tests.support.repository import ROOT
 from tests.support.servers import sql
 
 GUIDE = sections("docs/how-to/counters.md")
-TABLES = GUIDE["A transfer"][0].text.splitlines()
-FILE = GUIDE["In a file"][0].text
+TABLES = GUIDE["Example: a bank transfer"][0].text.splitlines()
+FILE = GUIDE["Counters in a TOML file"][0].text
 SCHEMA = jsonschema.Draft7Validator(
     json.loads((ROOT / "sdk/trypact/participant.schema.json").read_text())
 )
@@ -230,7 +230,7 @@ async def test_order_of_the_guide_runs_in_python_and_in_a_file(
 async def test_flags_of_the_guide_refuse_in_python_and_in_a_file(
     bank: Participant, url: str, tmp_path: Path
 ) -> None:
-    code, action = GUIDE["Blocked and deleted rows"]
+    code, action = GUIDE["Blocked and soft-deleted rows"]
     for column in ("active BOOLEAN DEFAULT true", "deleted_at TIMESTAMP"):
         sql.execute(url, f"ALTER TABLE checking ADD {column}")
     sql.execute(url, "INSERT INTO checking VALUES (2, 9, false, NULL), (3, 9, true, '2027-01-01')")
@@ -254,7 +254,7 @@ def run(folder: Path, text: str, option: str) -> tuple[int, str]:
 
 
 def test_file_and_attribute_show_the_sql_of_the_guide(url: str, tmp_path: Path) -> None:
-    _, shown = GUIDE["The generated SQL"]
+    _, shown = GUIDE["Generated SQL"]
     before = (tmp_path / "bank.db").read_bytes()
 
     assert run(tmp_path, FILE, "--show-sql") == (0, shown.text)

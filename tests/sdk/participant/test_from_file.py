@@ -182,7 +182,7 @@ def test_start_stops_listening_when_a_tls_file_is_missing(url: str, tmp_path: Pa
 
 
 def test_error_in_the_guide_is_that_of_the_command(url: str, tmp_path: Path) -> None:
-    (shown,) = GUIDE["Check a file"]
+    (shown,) = GUIDE["Validate a file"]
 
     assert run(tmp_path, EXAMPLE.replace("held - :n", "hold - :n"))[1] in shown.text
 
@@ -466,7 +466,7 @@ class Deployment:
     def __init__(self, folder: Path, url: str, stack: ExitStack) -> None:
         self._folder, self._url, self._stack = folder, url, stack
         write_certificates(folder, ("127.0.0.1",))
-        (folder / "shop.toml").write_text(GUIDE["Keys"][0].text)
+        (folder / "shop.toml").write_text(GUIDE["File format"][0].text)
         (folder / "token").write_text(token := "a1b2" * 10)
         http = free_address()
         options = {

@@ -293,7 +293,7 @@ async def test_guide_serves_tenants_on_few_connections_and_restores_one(
     # On a busy machine, a healthy database could count as stalled.
     monkeypatch.setattr("trypact._participant.calls.scheduler.STALL_S", SECONDS_MAX)
     guide: dict[str, Any] = {}
-    exec(files(sections("docs/how-to/multi-tenancy.md")["Choose the database"])["bank.py"], guide)
+    exec(files(sections("docs/how-to/multi-tenancy.md")["Database routing"])["bank.py"], guide)
     plain = {f"t{number}": postgres_server.borrow_database() for number in range(tenants)}
     urls = {name: url.replace(":", "+psycopg:", 1) for name, url in plain.items()}
     for url in urls.values():

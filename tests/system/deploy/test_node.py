@@ -71,7 +71,7 @@ def namespace(node: Node) -> Iterator[str]:
 @pytest.fixture
 def host(node: Node, namespace: str) -> str:
     """The Service's name, after the guide's commands have created `trypact-tls` for it."""
-    blocks = sections("docs/how-to/deploy.md")["Kubernetes"]
+    blocks = sections("docs/how-to/deploy.md")["Kubernetes and Helm"]
     (commands,) = (block.text for block in blocks if "subjectAltName" in block.text)
     node.run("sh", "-ec", commands.partition("helm ")[0].replace(".default.", f".{namespace}."))
     return f"trypact.{namespace}.svc"

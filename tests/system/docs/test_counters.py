@@ -44,7 +44,7 @@ asyncio.run(main())
 
 def save_programs(sandbox: Sandbox, url: str) -> None:
     """Create the guide's tables, and save its participant in Python and as a file."""
-    tables, program, _ = GUIDE["A transfer"]
+    tables, program, _ = GUIDE["Example: a bank transfer"]
     for statement in tables.text.splitlines():
         sql.execute(url, statement)
     for account in ACCOUNTS:
@@ -56,7 +56,7 @@ def save_programs(sandbox: Sandbox, url: str) -> None:
     (sandbox.folder / "bank.py").write_text(
         "import logging; logging.basicConfig(level='INFO')\n" + text.replace(SHOWN, sandbox.address)
     )
-    (sandbox.folder / "bank.toml").write_text(GUIDE["In a file"][0].text)
+    (sandbox.folder / "bank.toml").write_text(GUIDE["Counters in a TOML file"][0].text)
     (sandbox.folder / "transfers.py").write_text(INITIATOR.replace(SHOWN, sandbox.address))
     sandbox.environment["TRYPACT_DATABASE"] = url
 

@@ -197,7 +197,7 @@ async def test_payload_page_fragments_accept_and_reject_unknown_fields(
     rows: SqlAlchemyFence,
 ) -> None:
     (added,) = fragments("docs/how-to/versioning.md", "Add a field")
-    (strict,) = fragments("docs/how-to/payloads.md", "Invalid payloads")
+    (strict,) = fragments("docs/how-to/payloads.md", "Payload validation")
     inventory, strict_inventory = (
         trypact.Participant(name, fence=rows) for name in ("inventory", "strict_inventory")
     )
@@ -239,7 +239,9 @@ async def test_http_participants_page_fragment_adds_routes(
     from fastapi import FastAPI
     from flask import Flask
 
-    mounting, in_flask = fragments("docs/how-to/http-participants.md", "A route in Python")
+    mounting, in_flask = fragments(
+        "docs/how-to/http-participants.md", "HTTP participants in Python"
+    )
     monkeypatch.delenv("TRYPACT_SIGNING_SECRET", raising=False)
     configure()
     names = {"app": FastAPI(), "path": path, "fees": next(taking("fees.charge", rows=rows))}
@@ -259,7 +261,7 @@ async def test_frameworks_page_set_ups_are_accepted(rows: SqlAlchemyFence) -> No
     from fastapi import FastAPI
     from flask import Flask
 
-    (traces,) = fragments("docs/how-to/frameworks.md", "Tracing")
+    (traces,) = fragments("docs/how-to/frameworks.md", "Tracing with OpenTelemetry")
     (for_fastapi,) = fragments("docs/how-to/frameworks.md", "FastAPI and Starlette")
     (for_flask,) = fragments("docs/how-to/frameworks.md", "Flask")
     for set_up, app in ((for_fastapi, FastAPI()), (for_flask, Flask(__name__))):
@@ -281,7 +283,7 @@ async def test_frameworks_page_settings_name_existing_objects() -> None:
 
 
 async def test_client_page_metadata_fragment_reaches_all_operations(rows: SqlAlchemyFence) -> None:
-    (executing,) = fragments("docs/how-to/client.md", "Metadata for all participants")
+    (executing,) = fragments("docs/how-to/client.md", "Metadata and labels")
     hotel, seen = trypact.Participant("hotel", fence=rows), []
 
     class Hold(Anything):
@@ -323,7 +325,9 @@ async def test_client_page_fragment_starts_new_attempt_only_after_refusal(
 async def test_production_page_celery_task_starts_a_new_attempt_after_a_cancel(
     rows: SqlAlchemyFence, coordinator: str
 ) -> None:
-    (task,) = fragments("docs/how-to/production-checklist.md", "Web servers and task queues")
+    (task,) = fragments(
+        "docs/how-to/production-checklist.md", "Retries in web requests and Celery tasks"
+    )
     (payments,) = taking("payments.charge", rows=rows)
     # Celery passes its own object as `self`, because of `bind=True`.
     app = SimpleNamespace(task=lambda **options: lambda function: function)
@@ -416,7 +420,9 @@ async def served(method: Any, server: grpc.aio.Server) -> AsyncIterator[str]:
 
 
 async def test_existing_services_page_grpc_fragments_run(rows: SqlAlchemyFence) -> None:
-    calling, decorated, explicit = fragments("docs/how-to/existing-services.md", "Over gRPC")
+    calling, decorated, explicit = fragments(
+        "docs/how-to/existing-services.md", "Propagation over gRPC"
+    )
     participant = trypact.Participant("inventory", fence=rows)
     participant.tcc(RESERVE)(Reserving)
     participant.tcc("insure")(Anything)
@@ -441,11 +447,13 @@ async def test_existing_services_page_grpc_fragments_run(rows: SqlAlchemyFence) 
 
 
 async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) -> None:
-    (ordering,) = fragments("docs/how-to/existing-services.md", "An order with two services")
+    (ordering,) = fragments(
+        "docs/how-to/existing-services.md", "Example: an order with two services"
+    )
     (requiring,) = fragments("docs/how-to/existing-services.md", "Required participants")
-    with_requests, _ = fragments("docs/how-to/existing-services.md", "Over HTTP")
+    with_requests, _ = fragments("docs/how-to/existing-services.md", "Propagation over HTTP")
     (optional,) = fragments("docs/how-to/existing-services.md", "Optional calls")
-    (by_hand,) = fragments("docs/how-to/existing-services.md", "Other clients")
+    (by_hand,) = fragments("docs/how-to/existing-services.md", "Other HTTP and RPC clients")
     participants = [
         trypact.Participant(name, fence=rows) for name in ("inventory", "account", "points")
     ]
@@ -491,7 +499,7 @@ async def test_existing_services_page_route_joins(rows: SqlAlchemyFence) -> None
     from trypact.contrib.fastapi import Trypact
     from trypact.contrib.httpx import propagate
 
-    _, joining = fragments("docs/how-to/existing-services.md", "Over HTTP")
+    _, joining = fragments("docs/how-to/existing-services.md", "Propagation over HTTP")
     app = FastAPI()
     http = propagate(httpx.AsyncClient(transport=httpx.ASGITransport(app)), to=["http://inventory"])
 
@@ -536,7 +544,7 @@ async def joining_inventory(rows: SqlAlchemyFence) -> AsyncIterator[dict[str, An
 
 
 async def test_existing_services_page_lookup_fragment_commits(rows: SqlAlchemyFence) -> None:
-    (lookup,) = fragments("docs/how-to/existing-services.md", "Services that do not join")
+    (lookup,) = fragments("docs/how-to/existing-services.md", "Non-transactional services")
 
     async def get_price(request: Any) -> None:
         (await trypact.OutgoingCall.begin("GetPrice")).set_status(200)
@@ -551,7 +559,7 @@ async def test_existing_services_page_lookup_fragment_commits(rows: SqlAlchemyFe
 
 
 async def test_existing_services_page_repeated_call_reserves_once(rows: SqlAlchemyFence) -> None:
-    (repeating,) = fragments("docs/how-to/existing-services.md", "Calls that fail")
+    (repeating,) = fragments("docs/how-to/existing-services.md", "Failed calls and retries")
 
     async with (
         joining_inventory(rows) as names,
@@ -686,7 +694,7 @@ async def test_outbox_page_relay_fragment_publishes_committed_message(
     engine: Engine, rows: SqlAlchemyFence
 ) -> None:
     (adding,) = fragments("docs/how-to/outbox.md", "")
-    (publishing,) = fragments("docs/how-to/outbox.md", "Publish")
+    (publishing,) = fragments("docs/how-to/outbox.md", "Publish messages with a relay")
     received: list[Any] = []
     order = trypact.Participant("order", fence=rows)
     order.message("paid")(lambda call, connection: received.append(call.request))
@@ -709,7 +717,7 @@ async def test_outbox_page_relay_fragment_publishes_committed_message(
 async def test_outbox_page_transaction_fragment_starts_transaction(
     engine: Engine, rows: SqlAlchemyFence
 ) -> None:
-    (adding,) = fragments("docs/how-to/outbox.md", "Start a transaction")
+    (adding,) = fragments("docs/how-to/outbox.md", "Start a transaction from the outbox")
     box = outbox.Outbox()
     with engine.begin() as connection:
         box.create_tables(connection)
@@ -723,7 +731,7 @@ async def test_outbox_page_transaction_fragment_starts_transaction(
 
 
 async def test_outbox_page_table_fragment_creates_table(engine: Engine) -> None:
-    (table,) = fragments("docs/how-to/outbox.md", "Create the table")
+    (table,) = fragments("docs/how-to/outbox.md", "Outbox table")
     names = {**NAMES, "metadata": sa.MetaData()}
     await run(table, names)
     names["metadata"].create_all(engine)
@@ -742,7 +750,7 @@ async def first_of(*subscribed: Any) -> AsyncIterator[Any]:
 async def test_outbox_page_inbox_fragment_applies_effects(
     engine: Engine, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (consuming,) = fragments("docs/how-to/outbox.md", "Consume with an inbox")
+    (consuming,) = fragments("docs/how-to/outbox.md", "Idempotent consumers with an inbox")
     with engine.begin() as connection:
         connection.execute(sa.text("CREATE TABLE parcels (id INTEGER)"))
     monkeypatch.setattr(outbox, "RedisSubscription", first_of)
@@ -759,8 +767,8 @@ async def test_outbox_page_inbox_fragment_applies_effects(
 
 
 async def test_statements_page_cancel_gives_back_the_computed_amount(postgres_url: str) -> None:
-    (action,) = fragments("docs/how-to/statements.md", "A computed amount: fee or discount")
-    table, _ = sections("docs/how-to/statements.md")["A computed amount: fee or discount"]
+    (action,) = fragments("docs/how-to/statements.md", "Compute a fee or a discount")
+    table, _ = sections("docs/how-to/statements.md")["Compute a fee or a discount"]
     engine = trypact.fence.postgresql_engine(postgres_url)
     fence = SqlAlchemyFence(engine)
     fence.create_tables()
@@ -790,7 +798,7 @@ async def test_statements_page_cancel_gives_back_the_computed_amount(postgres_ur
 async def test_statements_page_claim_keeps_the_case_of_an_xid(
     server: str, request: pytest.FixtureRequest
 ) -> None:
-    table, action = sections("docs/how-to/statements.md")["A claim: coupon or seat"]
+    table, action = sections("docs/how-to/statements.md")["Reserve a coupon or a seat"]
     url = sa.make_url(request.getfixturevalue(f"{server}_url")).set(drivername="mysql+pymysql")
     engine = sa.create_engine(url, isolation_level="READ COMMITTED", poolclass=sa.NullPool)
     fence = SqlAlchemyFence(engine)
@@ -812,8 +820,8 @@ async def test_statements_page_claim_keeps_the_case_of_an_xid(
 
 async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: str) -> None:
     recipes = [
-        ("docs/how-to/statements.md", "A claim: coupon or seat"),
-        ("docs/how-to/statements.md", "A pending row: order"),
+        ("docs/how-to/statements.md", "Reserve a coupon or a seat"),
+        ("docs/how-to/statements.md", "Insert a pending order"),
         ("docs/how-to/statements.md", "Order lines"),
     ]
     engine = trypact.fence.postgresql_engine(postgres_url)

@@ -60,10 +60,10 @@ async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None
     _, start = page[""]
     hotel = sandbox.terminal(start.text, REGISTERED)
 
-    _, reserve, reserved = page["Execute"]
+    _, reserve, reserved = page["Execute a transaction"]
     assert sandbox.run(reserve.text) == reserved.text
 
-    again, unknown, _, get, confirmed, cancel, cancelled = page["Unknown outcomes"]
+    again, unknown, _, get, confirmed, cancel, cancelled = page["Timeouts and unknown outcomes"]
     hotel.kill()
     assert sandbox.run(again.text) == unknown.text
     sandbox.terminal(start.text, REGISTERED)
@@ -108,7 +108,8 @@ async def test_provider_page_approval_example_prints_the_shown_output(
 def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: str) -> None:
     page = sections("docs/how-to/high-availability.md")
     (start,), (workers,), (list_, shown) = (
-        page[title] for title in ("Several coordinators", "Several cores of one machine", "State")
+        page[title]
+        for title in ("Coordinator cluster", "Multiple workers on one machine", "Cluster status")
     )
     addresses = []
     for block in (start, workers):
@@ -182,7 +183,7 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
     (sold,) = (block.text.splitlines() for block in page["Order types"])
     assert ["  received  " in sandbox.run(line) for line in sold] == [True, True]
 
-    sandbox.run_until(page["Events for other systems"][-1].text, "DONE")
+    sandbox.run_until(page["Order events"][-1].text, "DONE")
 
     suspend, explain, resume, _, accounts, kill = (
         b.text.splitlines() for b in page["Stop a participant"]

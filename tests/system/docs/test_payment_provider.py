@@ -15,7 +15,7 @@ PROGRAMS = ROOT / "examples/payment"
 @pytest.mark.reads_repository
 def test_payment_page_quotes_its_program() -> None:
     lines = (PROGRAMS / "shop.py").read_text()
-    blocks = sections(PAGE)["A payment provider"]
+    blocks = sections(PAGE)["Payment providers in Python"]
     quoted = [block.text for block in blocks if block.language == "python"]
 
     assert quoted

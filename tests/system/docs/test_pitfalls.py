@@ -35,8 +35,8 @@ PAGE = sections("docs/reference/pitfalls.md")
 UNLOCKED_READ = "Reads without a row lock"
 OUTSIDE_WRITE = "Writes outside a handler"
 API_CALL = "API calls without an ExternalFence"
-WHOLE_ROW = "Saves of a whole row"
-EARLY_RELEASE = "Locks that end before the commit"
+WHOLE_ROW = "Whole-row saves by an ORM"
+EARLY_RELEASE = "Locks released before the commit"
 REQUEST_STATE = "Request state in a handler"
 
 

@@ -136,7 +136,7 @@ def test_site_fits_a_phone_and_searches_without_other_hosts(
     page.locator("header label[for=__search]").click()
     for word, result in [
         ("GlobalTransactional", "a[href*='spring.html']"),
-        ("PgBouncer", "a[href*='deploy.html'][href$='#connection-poolers']"),
+        ("PgBouncer", "a[href*='deploy.html'][href$='#pgbouncer-and-other-connection-poolers']"),
         ("Feign", "a[href*='spring.html']"),
     ]:
         page.get_by_placeholder("Search").fill(word)

@@ -29,8 +29,8 @@ def test_conformance_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> 
 
     run_as_shown(sandbox, page["Run the conformance suite"][:3])
     run_as_shown(sandbox, page["Test whole transactions"])
-    run_as_shown(sandbox, page["Open an environment in a fixture"])
-    test, command = page["Tests of views"]
+    run_as_shown(sandbox, page["pytest fixtures"])
+    test, command = page["Unit tests for views"]
     sandbox.save([test])
     assert "1 passed" in sandbox.run(command.text)
 
@@ -81,7 +81,7 @@ def test_conformance_page_shows_the_output_of_its_simulations(sandbox: Sandbox) 
     sandbox.save(page[""])
     run_as_shown(sandbox, page["Random fault injection"])
 
-    script, command, reproduction = page["Replay a seed"]
+    script, command, reproduction = page["Reproduce a failure from its seed"]
     sandbox.save([script])
     failed = sandbox.run_unchecked(command.text)
     assert failed.returncode == 1

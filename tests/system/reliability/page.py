@@ -15,9 +15,9 @@ from tests.system.soak.suites import Table
 FIGURES = ROOT / "docs/reliability.json"
 PAGE = ROOT / "docs/reliability.md"
 _INTRODUCTION = """\
-# Reliability
+# Reliability test results
 
-Figures of the test suites that inject faults, written by `make reliability`. [Failure
+Results of the fault injection test suites, written by `make reliability`. [Failure
 modes](explanation/failure-modes.md) describes how each fault is handled, and [Kinds of
 tests](../CONTRIBUTING.md#kinds-of-tests) how to run a suite.
 """

@@ -86,7 +86,7 @@ def model(extent: Extent) -> Table:
     return Table(
         "Model checking",
         "The invariants hold in every reachable state. The core itself is explored, with crashes, "
-        "lost, late and repeated messages. The models of coordinators add takeovers at any moment "
+        "lost, late and duplicate messages. The models of coordinators add takeovers at any moment "
         "and a failover of the database.",
         ["model", "states", "transitions"],
         rows,
@@ -104,12 +104,12 @@ def simulation(extent: Extent) -> Table:
     with multiprocessing.get_context("spawn").Pool(2) as pool:
         rows = [[name, *_simulate(pool, kind, seeds)] for name, (kind, seeds) in kinds.items()]
     return Table(
-        "Simulation",
+        "Deterministic simulation",
         "The coordinator runs on virtual time. Processes crash and pause, networks lose, delay and "
-        "repeat messages, the journal fails, and clocks jump. All transactions must close "
-        "afterwards. `make sim SEED=17` repeats one run. After a failover that loses commits, "
+        "duplicate messages, the journal fails, and clocks jump. All transactions must close "
+        "afterwards. `make sim SEED=17` reproduces one run. After a failover that loses commits, "
         "each transaction must be atomic, or stuck until an operator [reconciles]"
-        "(how-to/back-up-and-restore.md#lost-history) it.",
+        "(how-to/back-up-and-restore.md#lost-journal-history) it.",
         ["coordinators", "runs", "transactions", "virtual hours", "violations"],
         rows,
     )
@@ -149,9 +149,10 @@ def shop_simulation(extent: Extent) -> Table:
     return Table(
         "Simulation of the sample application",
         "Buyers, sellers and timers change the same orders concurrently, on virtual time. "
-        "Processes crash, and calls and payment callbacks are lost or repeated. Afterwards pieces, "
-        "coupons, coins, points and money must add up, and match the bills of the gateways. The "
-        f"runs took {totals.seconds:,.0f} s of real time. `make shop-sim SEED=17` repeats one run.",
+        "Processes crash, and calls and payment callbacks are lost or duplicated. Afterwards "
+        "pieces, coupons, coins, points and money must add up, and match the bills of the "
+        f"gateways. The runs took {totals.seconds:,.0f} s of real time. `make shop-sim SEED=17` "
+        "reproduces one run.",
         list(figures),
         [[f"{figure:,}" for figure in figures.values()]],
     )
@@ -163,7 +164,7 @@ def crashes(extent: Extent) -> Table:
     passed = run_pytest(CRASH_TESTS, is_dry_run=extent.is_dry_run)
     seconds = time.monotonic() - began
     return Table(
-        "Killed processes",
+        "Crash recovery",
         "A coordinator, a participant or a sender of messages kills itself (`kill -9`) at a "
         "defined place, and another process continues. Each effect must occur exactly once.",
         ["places in the coordinator", "tests", "failed", "seconds"],
@@ -189,7 +190,7 @@ def injected_bugs(extent: Extent) -> Table:
 def coordinators(extent: Extent) -> Table:
     """Three coordinator processes and a replicated database."""
     return _soak(
-        "Three coordinators",
+        "Cluster failover on PostgreSQL",
         "Orders of three branches at two participants",
         Orders,
         extent,
@@ -199,7 +200,7 @@ def coordinators(extent: Extent) -> Table:
 def shop(extent: Extent) -> Table:
     """The sample application under the same faults."""
     return _soak(
-        "Three coordinators with the sample application",
+        "Cluster failover with the sample application",
         "Orders at eleven services, each with a database of its own",
         ShopOrders,
         extent,
@@ -209,7 +210,7 @@ def shop(extent: Extent) -> Table:
 def galera(extent: Extent) -> Table:
     """Three coordinator processes, each with a Galera node."""
     return _soak(
-        "Three coordinators on Galera",
+        "Cluster failover on Galera",
         "Orders of three branches at two participants",
         Orders,
         extent,

@@ -81,7 +81,7 @@ def interactive(system: System, service: Initiator) -> None:
     check(service, script(pay(), rejected), "cannot commit", {"pay": "cancel"})
 
 
-@ability("a repeated run has no second effect, and a new attempt follows a Cancel")
+@ability("a retried run has no second effect, and a new attempt follows a Cancel")
 def repeated(system: System, service: Initiator) -> None:
     first = script(pay(-1))
     for _ in range(2):
@@ -226,7 +226,7 @@ def required_actions(system: System, service: Initiator) -> None:
     joined = script(pay(), ignoring(call(service.join, requiring("wallet.pay"))))
     check(system.peer, joined, "requires the action 'wallet.pay'", {"pay": "cancel"})
     malformed = script(pay(), requires=["wallet.pay.now"])
-    check(service, malformed, "neither a participant nor an action", {"pay": "cancel"})
+    check(service, malformed, "must name a participant or an action", {"pay": "cancel"})
 
 
 @ability("a block without a declaration cannot propagate, or end without a branch")
@@ -242,7 +242,7 @@ def undeclared_blocks(system: System, service: Initiator) -> None:
     check(service, script(requires=[]), [], {})
 
 
-@ability("a failed call prevents the commit, unless it is optional or repeated")
+@ability("a failed call prevents the commit, unless it is optional or retried")
 def failed_calls(system: System, service: Initiator) -> None:
     peer, gate = peer_of(service), system.gate
     if service.is_grpc:
@@ -333,7 +333,7 @@ def evidence(system: System, service: Initiator) -> None:
     check(system.peer, script(call(here, lookup), pay()), [[[]], 5], {"pay": "confirm"})
 
 
-@ability("a repeated run with other calls pays once or not at all")
+@ability("a retried run with other calls pays once or not at all")
 def shifted_calls(system: System, service: Initiator) -> None:
     peer, here = peer_of(service), service.join
     debit = call(peer, pay())
