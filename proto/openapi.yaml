@@ -331,7 +331,7 @@ paths:
                   call_key: {type: string, description: Its bytes are the key of the signatures.}
                   next_heartbeat_ms:
                     type: integer
-                    description: Repeat the request after this time at the latest.
+                    description: Retry the request after this time at the latest.
                   journal_position: {type: string}
                   warning: {type: string, description: For the log of the service; may be empty.}
         "429": {$ref: "#/components/responses/Overloaded"}
@@ -623,7 +623,7 @@ components:
         application/json:
           schema: {$ref: "#/components/schemas/Transaction"}
     Open:
-      description: Still open. Repeat the request.
+      description: Still open. Retry the request.
       content:
         application/json:
           schema: {$ref: "#/components/schemas/Transaction"}

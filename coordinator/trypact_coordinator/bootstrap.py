@@ -185,7 +185,7 @@ async def _create_first_admin(coordinator: Coordinator, file: Path) -> None:
         if tokens.are_required:
             # The operator has deleted the file after its use.
             return
-        raise BadSetting("admin-token-file", "a file", str(error)) from error
+        raise BadSetting("admin-token-file", f"cannot be used: {error}") from error
     if tokens.find(secret) is None:
         log.warning(
             "admin-token-file is ignored, because the journal already requires tokens",
@@ -201,7 +201,9 @@ async def _declare(coordinator: Coordinator, participants: list[Instance]) -> No
         try:
             await coordinator.registration.register_url(instance, entry)
         except InvalidArgument as error:
-            raise BadSetting(f"participants.{name}", SETTINGS_FILE, str(error)) from error
+            raise BadSetting(
+                f"participants.{name}", f"is invalid: {error}", SETTINGS_FILE
+            ) from error
     participants.clear()
 
 
@@ -267,7 +269,7 @@ def _certificate(settings: Settings) -> ServerCertificate | None:
             Path(settings.tls_cert), Path(settings.tls_key), log.warning, client_authority
         )
     except (OSError, ValueError) as error:
-        raise BadSetting("tls-cert", "with tls-key", str(error)) from error
+        raise BadSetting("tls-cert", f"and tls-key cannot be loaded: {error}") from error
 
 
 def _participants_authority(settings: Settings) -> ClientTls:
@@ -275,7 +277,7 @@ def _participants_authority(settings: Settings) -> ClientTls:
     try:
         authority.credentials(log.warning)
     except OSError as error:
-        raise BadSetting("participants-ca", "a file", str(error)) from error
+        raise BadSetting("participants-ca", f"cannot be loaded: {error}") from error
     return authority
 
 
@@ -316,10 +318,10 @@ def _webhook(settings: Settings) -> Webhook | None:
         if settings.alert_secret_file:
             secret = Path(settings.alert_secret_file).read_text("utf-8").strip()
             if not secret:
-                raise ValueError("is empty")
+                raise ValueError("the file is empty")
         return Webhook(settings.alert_url, secret)
     except (OSError, ValueError) as error:
-        raise BadSetting("alert-secret-file", "a file", str(error)) from error
+        raise BadSetting("alert-secret-file", f"cannot be used: {error}") from error
 
 
 async def serve(

@@ -40,17 +40,20 @@ LOG_LEVELS = ("debug", "info", "warning", "error")
 
 def _duration(value: object) -> int:
     if not isinstance(value, str):
-        raise ValueError(f"{value!r} has no unit; write it as a string, such as '5s'")
-    milliseconds = parse_ms(value)
+        raise ValueError(f"must be a string with a unit, such as '5s', got {value!r}")
+    try:
+        milliseconds = parse_ms(value)
+    except ValueError as error:
+        raise ValueError(f"is invalid: {error}") from None
     if milliseconds < 1:
-        raise ValueError("must be at least 1ms")
+        raise ValueError(f"must be at least 1ms, got {value!r}")
     return milliseconds
 
 
 def _lease(value: object) -> int:
     milliseconds = _duration(value)
     if not 2_000 <= milliseconds <= 30_000:
-        raise ValueError(f"{value!r} is not a duration from 2s to 30s")
+        raise ValueError(f"must be between 2s and 30s, got {value!r}")
     return milliseconds
 
 
@@ -58,9 +61,9 @@ def _count(value: object) -> int:
     try:
         number = value if isinstance(value, int) else int(str(value))
     except ValueError:
-        raise ValueError(f"{value!r} is not a number") from None
+        raise ValueError(f"must be an integer, got {value!r}") from None
     if isinstance(value, bool) or not 1 <= number <= 1_000_000:
-        raise ValueError(f"{value!r} is not a number from 1 to 1000000")
+        raise ValueError(f"must be between 1 and 1000000, got {value!r}")
     return number
 
 
@@ -71,12 +74,12 @@ def _flag(value: object) -> bool:
         return True
     if str(value).lower() in ("0", "false", "no", "off", ""):
         return False
-    raise ValueError(f"{value!r} is neither true nor false")
+    raise ValueError(f"must be true or false, got {value!r}")
 
 
 def _text(value: object) -> str:
     if not isinstance(value, str) or not value.strip():
-        raise ValueError(f"{hide_secrets(repr(value))} is not a non-empty string")
+        raise ValueError(f"must be a non-empty string, got {hide_secrets(repr(value))}")
     return value.strip()
 
 
@@ -84,11 +87,11 @@ def _reachable_address(value: object) -> str:
     address = _text(value)
     host, _, port = address.rpartition(":")
     if has_secret(address):
-        raise ValueError(f"{hide_secrets(address)!r} is not HOST:PORT")
+        raise ValueError(f"must be HOST:PORT, got {hide_secrets(address)!r}")
     if not host or not port.isdecimal() or not 1 <= int(port) <= 65535:
-        raise ValueError(f"{value!r} is not HOST:PORT")
+        raise ValueError(f"must be HOST:PORT, got {value!r}")
     if host in ("0.0.0.0", "[::]"):  # noqa: S104
-        raise ValueError(f"{value!r} is not an address to which others can connect")
+        raise ValueError(f"must be an address that other hosts can connect to, got {value!r}")
     return address
 
 
@@ -97,15 +100,19 @@ def _url(value: object) -> str:
     if problem := url_problem(url):
         raise ValueError(problem)
     if not re.fullmatch(r"[!-~]+", url):
-        raise ValueError("has spaces or characters that are not ASCII; percent-encode them")
+        raise ValueError("must not contain spaces or non-ASCII characters; percent-encode them")
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ValueError("is not a URL that starts with https:// or http://")
+        raise ValueError("must be a URL that starts with https:// or http://")
     return url
 
 
 def _endpoints(value: object) -> str:
-    PermittedEndpoints(text := _text(value))
+    text = _text(value)
+    try:
+        PermittedEndpoints(text)
+    except ValueError as error:
+        raise ValueError(f"is invalid: {error}") from None
     return text
 
 
@@ -119,7 +126,7 @@ def check_public_url(value: object) -> str:
     """Return the URL of the console's reverse proxy. Raises ValueError."""
     url = _url(value)
     if has_secret(url):
-        raise ValueError("must have no password or token, because alerts contain this URL")
+        raise ValueError("must not contain a password or token, because alerts contain this URL")
     if not _PUBLIC_URL.fullmatch(url):
         raise ValueError(
             "must end with its host or with a path such as /trypact. The path may contain letters, "
@@ -130,7 +137,7 @@ def check_public_url(value: object) -> str:
 
 def _level(value: object) -> str:
     if str(value).lower() not in LOG_LEVELS:
-        raise ValueError(f"{value!r} is not one of {', '.join(LOG_LEVELS)}")
+        raise ValueError(f"must be one of {', '.join(LOG_LEVELS)}, got {value!r}")
     return str(value).lower()
 
 
@@ -158,8 +165,8 @@ class Settings:
     http_hosts: str = _setting(
         _text,
         "",
-        "Host names at which `http-listen` is called, separated by commas. IP addresses, "
-        "localhost and the names of services in Compose and Kubernetes need no entry.",
+        "Comma-separated host names that clients use to reach `http-listen`. IP addresses, "
+        "localhost and Compose and Kubernetes service names need no entry.",
     )
     console_listen: str = _setting(
         _text, OFF, "Address of the web console, HOST:PORT on this machine, or off."
@@ -167,18 +174,18 @@ class Settings:
     public_url: str = _setting(
         check_public_url,
         "",
-        "URL of the reverse proxy in front of the console, also for links in alerts.",
+        "URL of the reverse proxy in front of the console. Links in alerts use it too.",
     )
     redact_keys: str = _setting(
         _text,
         "password,token,secret,card,iban,cvv",
-        "Texts in the names of secret JSON fields, separated by commas, or off. Payloads and "
-        "results show these fields masked.",
+        "Comma-separated substrings, or off. JSON fields whose names contain one of them are "
+        "masked when payloads and results are shown.",
     )
     alert_url: str = _setting(
         _url,
         "",
-        "Webhook that is notified of the causes of stuck transactions, such as Slack's. "
+        "Webhook URL, such as Slack's, that is notified of the causes of stuck transactions. "
         "A user and a password in the URL are sent as Basic authentication.",
         secret=True,
     )
@@ -188,7 +195,7 @@ class Settings:
     journal: str = _setting(
         _text,
         "sqlite:///trypact.db",
-        "Journal: sqlite:///PATH, postgresql://..., mysql://..., or memory:.",
+        "Journal URL: sqlite:///PATH, postgresql://..., mysql://..., or memory:.",
         secret=True,
     )
     journal_moved: bool = _setting(
@@ -200,33 +207,35 @@ class Settings:
     insecure: bool = _setting(
         _flag,
         False,
-        "Allow non-loopback addresses without TLS, to listen on and to call participants at.",
+        "Allow listening on non-loopback addresses, and calling participants at them, without TLS.",
     )
     tls_cert: str = _setting(
-        _text, "", "PEM file of the gRPC server's certificate, read again when it changes."
+        _text, "", "PEM file of the gRPC server's certificate. It is reloaded when it changes."
     )
     tls_key: str = _setting(_text, "", "PEM file of the certificate's private key.")
     tls_client_ca: str = _setting(
-        _text, "", "PEM file of the authority that signs the certificates which clients must have."
+        _text,
+        "",
+        "PEM file of the CA that signs client certificates. Makes them mandatory (mutual TLS).",
     )
     participants_ca: str = _setting(
         _text,
         "",
-        "PEM file of the authority that signs the certificates of participants. By default, the "
-        "authorities that gRPC knows, and for URLs those of the system. A participant that creates "
-        "its own certificate needs none.",
+        "PEM file of the CA that signs the participants' certificates. Defaults to gRPC's root "
+        "CAs, and to the system's for URLs. Not needed for a participant that creates its own "
+        "certificate.",
     )
     participant_endpoints: str = _setting(
         _endpoints,
         DEFAULT_ENDPOINTS,
-        "Endpoints at which participants may be called, separated by commas: networks, patterns "
-        "of host names, and unix:PATTERN. A link-local address needs a link-local network.",
+        "Comma-separated allowlist of participant endpoints: networks, host name patterns, and "
+        "unix:PATTERN. A link-local address needs a link-local network.",
     )
     admin_socket: str = _setting(
         _text,
         "",
         "Unix socket whose owner needs no token, or off. By default PORT.sock in the folder "
-        "trypact of XDG_RUNTIME_DIR, or in a folder of the user in the temporary directory.",
+        "trypact of XDG_RUNTIME_DIR, or in a per-user folder in the temporary directory.",
     )
     admin_token_file: str = _setting(
         _text,
@@ -250,27 +259,29 @@ class Settings:
         _lease,
         _RUNTIME.lease_ms,
         "Time without a heartbeat after which other coordinators take over the transactions of "
-        "this one, from 2s to 30s. Use the same for all coordinators.",
+        "this one, from 2s to 30s. Use the same value for all coordinators.",
     )
-    log_level: str = _setting(_level, "info", "debug, info, warning or error.")
+    log_level: str = _setting(_level, "info", "Log level: debug, info, warning or error.")
 
     call_timeout_ms: int = _setting(
         _duration, _POLICY.call_timeout_ms, "Timeout of one call to a participant."
     )
     default_timeout_ms: int = _setting(
-        _duration, _POLICY.default_timeout_ms, "Timeout of transactions that set none."
+        _duration, _POLICY.default_timeout_ms, "Timeout of transactions that do not set their own."
     )
     backoff_base_ms: int = _setting(
-        _duration, _POLICY.backoff_base_ms, "Delay before the first retry of a failed call."
+        _duration, _POLICY.backoff_base_ms, "Backoff before the first retry of a failed call."
     )
     backoff_cap_ms: int = _setting(
-        _duration, _POLICY.backoff_cap_ms, "Longest delay before a retry of a failed call."
+        _duration, _POLICY.backoff_cap_ms, "Maximum backoff between retries of a failed call."
     )
     stuck_retry_interval_ms: int = _setting(
         _duration, _POLICY.stuck_retry_interval_ms, "Interval between retries of a stuck branch."
     )
     attempts_until_stuck: int = _setting(
-        _count, _POLICY.attempts_until_stuck, "Failed calls after which a branch is stuck."
+        _count,
+        _POLICY.attempts_until_stuck,
+        "Number of failed calls after which a branch is stuck.",
     )
     notice_attempts: int = _setting(
         _count, _POLICY.notice_attempts, "Maximum attempts to deliver a notice."
@@ -278,7 +289,7 @@ class Settings:
     pending_poll_interval_ms: int = _setting(
         _duration,
         _POLICY.pending_poll_interval_ms,
-        "First interval between calls that query a PENDING operation. It grows up to 60-fold.",
+        "Initial polling interval for a PENDING operation. It grows up to 60-fold.",
     )
 
     retention_ms: int = _setting(
@@ -295,23 +306,23 @@ class Settings:
     fence_retention_ms: int = _setting(
         _duration,
         _RUNTIME.fence_retention_ms,
-        "Minimum age of the fence rows that are deleted. Participants keep them for at least 5m.",
+        "Minimum age at which fence rows are deleted. Participants keep them for at least 5m.",
     )
     any_fence: bool = _setting(
         _flag,
         False,
-        "Call participants whatever fence they have, as `trypact dev` does. Only for test systems "
-        "whose databases are deleted often.",
+        "Call participants even if their fence id has changed, as `trypact dev` does. Only for "
+        "test systems whose databases are deleted often.",
     )
     heartbeat_interval_ms: int = _setting(
         _duration,
         _RUNTIME.heartbeat_interval_ms,
-        "Interval between heartbeats of a participant's instance.",
+        "Heartbeat interval of participant instances.",
     )
     heartbeat_timeout_ms: int = _setting(
         _duration,
         _RUNTIME.heartbeat_timeout_ms,
-        "Time without heartbeat after which an instance gets no calls, and without a response "
+        "Time without a heartbeat after which an instance gets no calls, and without a response "
         "after which a URL gets no new Tries.",
     )
     participant_concurrency: int = _setting(
@@ -322,22 +333,22 @@ class Settings:
     max_active_transactions: int = _setting(
         _count,
         _RUNTIME.max_active_transactions,
-        "Transactions in memory above which new ones are rejected.",
+        "Maximum number of transactions in memory; further ones are rejected.",
     )
 
     shutdown_grace_ms: int = _setting(
-        _duration, 10_000, "How long a shutdown waits for active transactions."
+        _duration, 10_000, "How long a graceful shutdown waits for active transactions."
     )
     max_concurrent_rpcs: int = _setting(
         _count,
         50_000,
-        "Maximum concurrent RPCs, and requests over HTTP; further ones are rejected.",
+        "Maximum concurrent RPCs, and maximum concurrent HTTP requests; further ones are rejected.",
     )
     workers: int = _setting(
         _count,
         1,
-        "Number of coordinator processes behind the address of `listen`, for the cores of this "
-        "machine. Needs PostgreSQL or MySQL. Process N has the ports of `listen` + N and "
+        "Number of coordinator processes that share the `listen` address, to use several CPU "
+        "cores. Needs PostgreSQL or MySQL. Process N also uses the ports `listen` + N and "
         "`http-listen` + N - 1.",
     )
     # Set for the processes of `workers` only: the address that they share.
@@ -420,30 +431,32 @@ def load_settings(
     declared = _declared(from_file.get(_PARTICIPANTS, {}), environment, str(path))
     settings = Settings(**values, participants=declared)
     if settings.backoff_base_ms > settings.backoff_cap_ms:
-        raise BadSetting("backoff-base", "with backoff-cap", "must not exceed backoff-cap")
+        raise BadSetting("backoff-base", "must not exceed backoff-cap")
     if settings.fence_retention_ms >= settings.retention_ms + settings.outcome_retention_ms:
-        why = "must be less than their sum, because cleanup needs the outcome of a fence row"
-        raise BadSetting("fence-retention", "with retention and outcome-retention", why)
-    if bool(settings.tls_cert) != bool(settings.tls_key):
-        raise BadSetting("tls-cert", "with tls-key", "needs both files")
-    if settings.alert_secret_file and not settings.alert_url:
-        raise BadSetting("alert-secret-file", "without alert-url", "needs the URL of the webhook")
-    if settings.tls_client_ca and not settings.tls_cert:
-        raise BadSetting("tls-client-ca", "without tls-cert", "needs the server's certificate")
-    if settings.workers > 1 and not urls.is_clustered(settings.journal):
-        raise BadSetting("workers", "with journal", "needs a PostgreSQL or MySQL journal")
-    if settings.heartbeat_timeout_ms <= settings.heartbeat_interval_ms:
         raise BadSetting(
-            "heartbeat-timeout", "with heartbeat-interval", "must exceed heartbeat-interval"
+            "fence-retention",
+            "must be less than the sum of retention and outcome-retention, because cleanup needs "
+            "the outcome of a fence row",
         )
+    if bool(settings.tls_cert) != bool(settings.tls_key):
+        raise BadSetting("tls-cert", "and tls-key must be set together")
+    if settings.alert_secret_file and not settings.alert_url:
+        raise BadSetting("alert-secret-file", "requires alert-url, the URL of the webhook")
+    if settings.tls_client_ca and not settings.tls_cert:
+        raise BadSetting("tls-client-ca", "requires tls-cert, the server's certificate")
+    if settings.workers > 1 and not urls.is_clustered(settings.journal):
+        raise BadSetting("workers", "above 1 requires a PostgreSQL or MySQL journal")
+    if settings.heartbeat_timeout_ms <= settings.heartbeat_interval_ms:
+        raise BadSetting("heartbeat-timeout", "must exceed heartbeat-interval")
     return settings
 
 
 def _parse(parse: Callable[[object], Any], value: object, key: str, source: str) -> Any:
+    """Parse a value. The ValueError of `parse` continues a sentence that starts with the key."""
     try:
         return parse(value)
     except ValueError as error:
-        raise BadSetting(key, source, str(error)) from None
+        raise BadSetting(key, str(error), source) from None
 
 
 def _read_file(path: Path) -> dict[str, object]:
@@ -451,13 +464,17 @@ def _read_file(path: Path) -> dict[str, object]:
         with path.open("rb") as file:
             content = tomllib.load(file)
     except OSError as error:
-        raise BadSetting("config", str(path), error.strerror or str(error)) from None
+        raise BadSetting(
+            "config", f"cannot be read: {error.strerror or error}", str(path)
+        ) from None
     except ValueError as error:
-        raise BadSetting("config", str(path), f"is not valid TOML: {error}") from None
+        raise BadSetting("config", f"is not valid TOML: {error}", str(path)) from None
     names = {key_of(name): name for name in (*FIELDS, _PARTICIPANTS)}
     for key in content:
         if key.replace("_", "-") not in names:
-            raise BadSetting(key, str(path), f"unknown setting; valid ones: {', '.join(names)}")
+            raise BadSetting(
+                key, f"is not a known setting; the settings are {', '.join(names)}", str(path)
+            )
     return {names[key.replace("_", "-")]: value for key, value in content.items()}
 
 
@@ -483,8 +500,8 @@ def http_instance(
     """Return the registration of a URL, as the file and `trypact participant add` describe it.
 
     Args:
-        name: of the participant.
-        url: is checked when it is registered.
+        name: the participant's name.
+        url: the participant's URL, which is validated at registration.
         actions: each VERB:KIND, or VERB:KIND,KIND.
         topics: each VERB:TOPIC.
         call_timeouts: each VERB:DURATION.
@@ -505,6 +522,12 @@ def http_instance(
             raise ValueError(f"{text!r} is not {form}; the verbs are {', '.join(kinds_of)}")
         return verb, value
 
+    def timeout_ms(verb: str, text: str) -> int:
+        try:
+            return _duration(text)
+        except ValueError as error:
+            raise ValueError(f"the call timeout of {verb} {error}") from None
+
     subscriptions = (split(each, "VERB:TOPIC") for each in topics)
     timeouts = dict(split(each, "VERB:DURATION") for each in call_timeouts)
     return Instance(
@@ -514,13 +537,15 @@ def http_instance(
         tuple((verb, tuple(sorted(kinds))) for verb, kinds in kinds_of.items()),
         renewed_at=0,
         topics=tuple((topic, verb) for verb, topic in subscriptions),
-        call_timeouts_ms=tuple((verb, _duration(each)) for verb, each in timeouts.items()),
+        call_timeouts_ms=tuple((verb, timeout_ms(verb, each)) for verb, each in timeouts.items()),
     )
 
 
 def _declared(tables: object, environment: Mapping[str, str], source: str) -> tuple[Instance, ...]:
     if not isinstance(tables, dict):
-        raise BadSetting(_PARTICIPANTS, source, "needs a table [participants.NAME] for each")
+        raise BadSetting(
+            _PARTICIPANTS, "must have a table [participants.NAME] for each participant", source
+        )
     return tuple(
         _parse(
             partial(_declared_instance, name, environment), table, f"participants.{name}", source
@@ -532,19 +557,20 @@ def _declared(tables: object, environment: Mapping[str, str], source: str) -> tu
 def _declared_instance(name: str, environment: Mapping[str, str], table: object) -> Instance:
     try:
         each = msgspec.convert(table, _Declaration)
-    except msgspec.ValidationError as error:
-        raise ValueError(str(error)) from None
-    secret, headers = _secret("secret", each.secret_file, each.secret_variable, environment), ""
-    if each.headers_file or each.headers_variable:
-        headers = _secret("headers", each.headers_file, each.headers_variable, environment)
-    instance = http_instance(name, each.url, each.actions, each.topics, each.call_timeouts)
+        secret = _secret("secret", each.secret_file, each.secret_variable, environment)
+        headers = ""
+        if each.headers_file or each.headers_variable:
+            headers = _secret("headers", each.headers_file, each.headers_variable, environment)
+        instance = http_instance(name, each.url, each.actions, each.topics, each.call_timeouts)
+    except (msgspec.ValidationError, ValueError) as error:
+        raise ValueError(f"is invalid: {error}") from None
     credential = Credential(name=SETTINGS_FILE)
     return replace(instance, call_keys=(secret,), header_lines=headers, credential=credential)
 
 
 def _secret(name: str, file: str, variable: str, environment: Mapping[str, str]) -> str:
     if bool(file) == bool(variable):
-        raise ValueError(f"needs either {name}-file or {name}-variable")
+        raise ValueError(f"set either {name}-file or {name}-variable")
     try:
         secret = Path(file).read_text("ascii") if file else environment.get(variable, "")
     except (OSError, UnicodeError) as error:

@@ -26,7 +26,7 @@ async def test_transaction_continues_on_copied_journal(tmp_path: Path, postgres_
             await world.stop()
             copied = await run("journal", "copy", sqlite_url, postgres_url)
             rows = "transactions 1 (open 1), outcomes 0, instances 1, tokens 0"
-            assert copied.err == f"Copied: {rows}, rows of the audit log 1.\n"
+            assert copied.err == f"Copied: {rows}, audit log rows 1.\n"
             world.settings["journal"] = postgres_url
             await world.start()
         assert (await client.wait("order-17")).state is trypact.State.CONFIRMED

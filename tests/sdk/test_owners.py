@@ -109,7 +109,7 @@ async def test_owner_keeps_its_transactions_after_a_rotation_and_their_retention
     async with services.client("shop") as shop:
         assert (await shop.execute("order", [FREEZE], xid="17")).confirmed
     async with services.client("other") as other:
-        with pytest.raises(errors.NotAllowed, match="belongs to another initiator"):
+        with pytest.raises(errors.NotAllowed, match="belongs to an initiator other than"):
             await other.execute("order", [FREEZE], xid="17")
     for name, decision in (("bank", Decision.CONFIRM), ("sms", Decision.WITHHELD)):
         async with services.client(name) as participant:

@@ -24,7 +24,7 @@ def alert() -> None:
 def send_test(server: str, timeout: int) -> None:
     """Send a notification from the coordinator to its --alert-url, and print the response.
 
-    The exit code is 1 if the status is other than 2xx. The command needs the scope admin, or
+    The exit code is 1 if the status is not 2xx. The command needs the scope admin, or
     the Unix socket on the coordinator's host.
     """
     request = admin_pb2.SendTestAlertRequest(actor=user_name())

@@ -28,19 +28,21 @@ _PAGE_SIZE = 500
 
 @click.group(cls=CommandGroup)
 def audit() -> None:
-    """List and verify the log of commands, changes of access and denied calls."""
+    """List and verify the audit log of commands, access changes and denied calls."""
 
 
 @audit.command("list")
-@click.option("--actor", default="", metavar="NAME", help="Rows of this person or service.")
+@click.option("--actor", default="", metavar="NAME", help="Only rows of this person or service.")
 @click.option(
-    "--command", default="", metavar="COMMAND", help="Rows of this command, such as pause."
+    "--command", default="", metavar="COMMAND", help="Only rows of this command, such as pause."
 )
-@click.option("--xid", default="", metavar="XID", help="Rows of this transaction.")
+@click.option("--xid", default="", metavar="XID", help="Only rows of this transaction.")
 @click.option(
-    "--day", type=click.DateTime(["%Y-%m-%d"]), metavar="DATE", help="Rows of this day (UTC)."
+    "--day", type=click.DateTime(["%Y-%m-%d"]), metavar="DATE", help="Only rows of this day (UTC)."
 )
-@click.option("--limit", type=click.IntRange(1), default=50, help="Maximum number. [default 50]")
+@click.option(
+    "--limit", type=click.IntRange(1), default=50, help="Maximum number of rows. [default 50]"
+)
 @output_option
 @remote_options
 def list_(
@@ -96,8 +98,8 @@ def list_(
     "heads",
     multiple=True,
     metavar="HASH",
-    help="Hash of a row that must exist, from the log of a coordinator. Give the last hash of each "
-    "chain. Without it, changes by an administrator of the database can go unnoticed.",
+    help="Hash of a row that must exist, from a coordinator's log. Pass the last hash of each "
+    "chain. Without it, changes by a database administrator can go unnoticed.",
 )
 @remote_options
 def verify(heads: tuple[str, ...], server: str, timeout: int) -> None:
@@ -112,8 +114,8 @@ def verify(heads: tuple[str, ...], server: str, timeout: int) -> None:
         raise CommandError(
             "the audit log was changed",
             "; ".join(found),
-            "Compare the log with a backup of the journal, and with the lines `audit` in the log "
-            "of each coordinator.",
+            "Compare the log with a backup of the journal, and with the `audit` lines in each "
+            "coordinator's log.",
         )
     for head in response.pruned_heads:
         click.echo(f"The head {head} proves nothing, because its retention has ended.", err=True)

@@ -36,15 +36,15 @@ _DAYS = 365
     "or participant/payment; can be repeated.",
 )
 def certificates(folder: Path, hosts: tuple[str, ...], clients: tuple[str, ...]) -> None:
-    """Create certificates for development: ca, server and client, each as .pem and .key.
+    """Create TLS certificates for development: ca, server and client, each as .pem and .key.
 
-    Existing files are replaced, except the authority, which signs the new certificates. They are
-    valid for a year. Use certificates of your own authority in production.
+    Existing files are replaced, except the CA, which signs the new certificates. They are
+    valid for a year. Use certificates from your own CA in production.
     """
     for client in clients:
         if certificate_token([f"trypact://{client}"]) is None:
             raise click.BadParameter(
-                f"{client!r} is not SCOPE/NAME; scopes: {', '.join(URI_KINDS)}",
+                f"{client!r} is not SCOPE/NAME; the scopes are {', '.join(URI_KINDS)}",
                 param_hint="--client",
             )
     write_certificates(folder, hosts, clients)

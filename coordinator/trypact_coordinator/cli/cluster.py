@@ -20,7 +20,7 @@ def cluster(output: Format, server: str, timeout: int) -> None:
     of a coordinator without heartbeats. CANNOT REACH names the coordinators and participants that
     do not receive its requests. STATE shows why a coordinator rejects requests.
 
-    The problems that the console shows on its first page are printed to stderr.
+    The problems that the console shows on its overview page are printed to stderr.
     """
     request = admin_pb2.ListCoordinatorsRequest(count_open=True)
     response = call_once(server, timeout, request, "the coordinators could not be listed")

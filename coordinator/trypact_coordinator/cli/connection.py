@@ -21,7 +21,7 @@ server_option = click.option(
     envvar="TRYPACT_SERVER",
     default=DEFAULT_SERVER,
     metavar="HOST:PORT",
-    help="Address of the coordinator, or of several with commas between them. "
+    help="Address of the coordinator, or a comma-separated list of addresses. "
     f"[TRYPACT_SERVER; default {DEFAULT_SERVER}]",
 )
 

@@ -55,8 +55,8 @@ def _journal_option(command: Callable[..., Any]) -> Callable[..., Any]:
 def migrate(url: str) -> None:
     """Migrate the schema to this version, or create it in an empty database.
 
-    Coordinators of the previous version can run meanwhile on PostgreSQL and MySQL. If this version
-    needs a stop of all coordinators, the command fails while one runs.
+    On PostgreSQL and MySQL, coordinators of the previous version can keep running. If this version
+    requires stopping all coordinators, the command fails while one is running.
     """
     result = asyncio.run(maintenance.migrate(url))
     before, after = result.version_before, result.version_after
@@ -80,8 +80,8 @@ def migrate(url: str) -> None:
 def prune(url: str, older_than: int) -> None:
     """Delete old closed transactions.
 
-    Fails while a coordinator runs on the journal: it prunes by itself. The outcomes are kept, so
-    that the xids are not executed again.
+    Fails while a coordinator runs on the journal, because coordinators prune automatically.
+    The outcomes are kept, so that the xids are not executed again.
     """
     owner = f"trypact journal prune, process {os.getpid()}"
     deleted = asyncio.run(maintenance.prune(url, owner, older_than * 1_000))
@@ -104,8 +104,8 @@ def copy(source: str, target: str) -> None:
     )
     click.echo(
         f"Copied: transactions {copied.transactions} (open {copied.open}), outcomes "
-        f"{copied.outcomes}, instances {copied.instances}, tokens {copied.tokens}, rows of the "
-        f"audit log {copied.audit}.",
+        f"{copied.outcomes}, instances {copied.instances}, tokens {copied.tokens}, audit log rows "
+        f"{copied.audit}.",
         err=True,
     )
 
@@ -138,9 +138,9 @@ def mark_restored(url: str) -> None:
 @_journal_option
 @output_option
 def verify(url: str, output: Format) -> None:
-    """Check every row for contradictions, without changing anything.
+    """Check every row for inconsistencies, without changing anything.
 
-    Exits with 1 if there are problems. Can run beside a coordinator.
+    Exits with 1 if there are problems. Can run while a coordinator is running.
     """
     _require_existing_default(url)
     report = asyncio.run(maintenance.verify(url))
@@ -185,7 +185,7 @@ def _view(report: Any) -> dict[str, Any]:
 @click.argument("urls", metavar="URL [URL]...", nargs=-1, required=True)
 @output_option
 def run_conformance_suite(urls: tuple[str, ...], output: Format) -> None:
-    """Test whether a database server can keep a journal.
+    """Test whether a database server is suitable for a journal.
 
     URL names an empty database, which is empty again afterwards. Further URLs name the same
     database on other nodes of a cluster. Exits with 1 if a case fails or is skipped. Needs the
@@ -212,7 +212,7 @@ def run_conformance_suite(urls: tuple[str, ...], output: Format) -> None:
         raise CommandError(
             f"{database.version} is not conformant",
             f"{len(failed)} of {len(results)} cases fail",
-            "Keep no journal on this server. See the failures above, or with -o json.",
+            "Do not use this server for a journal. See the failures above, or with -o json.",
         )
     if skipped := [each for each in results if each.status == "skipped"]:
         raise CommandError(

@@ -23,7 +23,7 @@ from trypact_coordinator.cli.errors import (
 _COMMANDS = {
     "dev": ("serve", "dev", "Run a coordinator for development, on SQLite."),
     "serve": ("serve", "serve", "Run a coordinator."),
-    "tx": ("tx.group", "tx", "List, inspect and operate transactions."),
+    "tx": ("tx.group", "tx", "List, inspect and manage transactions."),
     "participant": ("participant", "participant", "Serve, add, list and remove participants."),
     "reconcile": ("reconcile", "reconcile", "Compare the journal with the participants' fences."),
     "cluster": ("cluster", "cluster", "List the coordinators of a journal."),
@@ -31,14 +31,14 @@ _COMMANDS = {
     "alert": ("alert", "alert", "Send a test alert to a coordinator's webhook."),
     "token": ("token", "token", "Create, list, rotate and revoke tokens."),
     "audit": ("audit", "audit", "List and verify the audit log."),
-    "certificates": ("certificates", "certificates", "Create certificates for development."),
+    "certificates": ("certificates", "certificates", "Create TLS certificates for development."),
     "journal": ("journal", "journal", "Migrate, prune and verify a journal; test its server."),
     "explain": ("explain", "explain", "Explain an error and how to fix it."),
 }
 # The help lines of the SDK's plugins. `--help` imports no plugin, because its extra may be missing.
 _SDK_HELP = {
     "conformance": "Test a running participant with duplicate, reordered and late calls.",
-    "fence": "Print the SQL of a fence.",
+    "fence": "Print the SQL that creates a fence.",
     "inbox": "List the messages of an inbox; retry or skip them.",
     "outbox": "List the messages of an outbox; resend or skip them.",
 }
@@ -94,7 +94,7 @@ class LazyCommands(click.Group):
             raise CommandError(
                 f"the command {cmd_name} cannot be used",
                 f"its package cannot be imported: {type(error).__name__}: {error}",
-                f"Repair or remove the package that provides {plugin.value}.",
+                f"Fix or remove the package that provides {plugin.value}.",
             ) from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

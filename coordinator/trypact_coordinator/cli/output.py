@@ -53,7 +53,7 @@ def output_option(command: _CommandT) -> _CommandT:
         type=_format,
         default=Format.TABLE.value,
         metavar="FORMAT",
-        help=f"{_names()}. [default table]",
+        help=f"Output format: {_names()}. [default table]",
     )(command)
 
 

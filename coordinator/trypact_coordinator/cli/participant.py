@@ -48,7 +48,9 @@ def participant() -> None:
 
 @participant.command()
 @click.argument("name")
-@click.option("--url", required=True, metavar="URL", help="Receives the calls of all actions.")
+@click.option(
+    "--url", required=True, metavar="URL", help="URL that receives the calls of all actions."
+)
 @click.option(
     "--action",
     "actions",
@@ -63,21 +65,21 @@ def participant() -> None:
     "topics",
     multiple=True,
     metavar="VERB:TOPIC",
-    help="Subscribes an action of the kind message to a topic. Can be repeated.",
+    help="Subscribe a message action to a topic. Can be repeated.",
 )
 @click.option(
     "--call-timeout",
     "call_timeouts",
     multiple=True,
     metavar="VERB:DURATION",
-    help="Timeout of the calls of an action. Can be repeated.",
+    help="Call timeout for an action. Can be repeated.",
 )
 @click.option(
     "--header",
     multiple=True,
     metavar="@FILE",
     help='Secret headers for a gateway: a file with lines "NAME: VALUE", or one such line, which '
-    'the list of processes shows. Can be repeated; "" removes all.',
+    'is then visible in the process list. Can be repeated; "" removes all.',
 )
 @_secret_file
 @remote_options
@@ -289,7 +291,7 @@ def remove(name: str, instance: str, force: bool, server: str, timeout: int) -> 
 
     The participant must have no live instances; a URL does not count as one. It must have no open
     or scheduled transactions either, unless you give --force, which prints how to end them. Its
-    subscriptions to topics end. If it registers again, it is a participant as before.
+    subscriptions to topics end. It can register again later.
 
     An instance can be removed at any time, and the last instance removes its participant. If it
     still runs, it registers again, unless its token is revoked. `trypact participant list -o wide`
@@ -306,7 +308,7 @@ def remove(name: str, instance: str, force: bool, server: str, timeout: int) -> 
 @participant.command("accept-fence")
 @click.argument("name")
 @click.argument("fence_id")
-@click.option("--reason", required=True, metavar="TEXT", help="Reason, for the audit log.")
+@click.option("--reason", required=True, metavar="TEXT", help="Reason to record in the audit log.")
 @click.option(
     "--restored",
     is_flag=True,
@@ -317,7 +319,7 @@ def remove(name: str, instance: str, force: bool, server: str, timeout: int) -> 
 def accept_fence(
     name: str, fence_id: str, reason: str, restored: bool, server: str, timeout: int
 ) -> None:
-    """Let a participant continue with a new fence, whose id the error of its calls shows.
+    """Accept a participant's new fence after a fence id mismatch. The error shows the id.
 
     If you can, copy the old fence instead. The new one lacks the rows of open branches, so their
     Confirms and Cancels become stuck, and an unacknowledged Try or message can run twice. Earlier
@@ -337,8 +339,8 @@ def accept_fence(
 def rotate_key(name: str, server: str, timeout: int) -> None:
     """Replace the key with which the coordinator calls a participant.
 
-    Needed if a copy of the journal was stolen, which contains the key. The participant receives the
-    new key with its first heartbeat after 5 s, and no call fails.
+    Run it if a copy of the journal was stolen, because the journal contains the key. The
+    participant receives the new key with its first heartbeat after 5 s, and no call fails.
     """
     request = access_pb2.RotateCallKeyRequest(participant=name)
     call_once(local_socket(server), timeout, request, f"the call key of {name} was not replaced")

@@ -69,13 +69,13 @@ _REPAIRS = {
     type=duration_ms,
     default="1d",
     metavar="DURATION",
-    help="Compare the transactions that were active in this time. [default 1d]",
+    help="Compare the transactions that were active within this period. [default 1d]",
 )
 @click.option(
     "--age-max",
     type=duration_ms,
     metavar="DURATION",
-    help="Leave out older transactions, even if a timer or a retry of theirs ran within --since. "
+    help="Leave out older transactions, even if one of their timers or retries ran within --since. "
     "It saves time with a large journal.",
 )
 @click.option("--participant", default="", metavar="NAME", help="Compare only this participant.")
@@ -92,16 +92,17 @@ _REPAIRS = {
     "ignored_results",
     multiple=True,
     metavar="ACTION",
-    help="Let the replays of this action return other results than at first. Can be repeated.",
+    help="Allow replays of this action to return a different result than the original call. Can be "
+    "repeated.",
 )
-@click.option("--reason", default="", metavar="TEXT", help="Reason, for the audit log.")
+@click.option("--reason", default="", metavar="TEXT", help="Reason to record in the audit log.")
 @click.option(
     "--differences-max",
     type=click.IntRange(1),
     default=200_000,
     metavar="NUMBER",
-    help="Report a participant as not checked if its fence has more branches that the journal "
-    "lacks, because each needs memory. [default 200000]",
+    help="Report a participant as not checked if more than this many branches of its fence are "
+    "missing from the journal. Limits memory use. [default 200000]",
 )
 @output_option
 @remote_options
@@ -121,11 +122,11 @@ def reconcile(
     """Compare the journal with the fences of the participants, after a restore or a failover.
 
     Prints the differences by kind; `-o wide` and the other formats list each branch. Nothing
-    changes without --apply, which can be repeated. It replays only the named actions, and then
+    changes without --apply, which is safe to rerun. It replays only the named actions, and then
     compares again. The exit code is 6 if a difference remains, if anything was not checked, or if
     --since reaches beyond the journal's retention or begins after a loss of its history.
-    LOST_AND_COMPLETE is no difference: the journal lacks the transaction, but its fences show that
-    it has ended. Neither is SKIPPED_BRANCH, a branch that an operator has skipped.
+    LOST_AND_COMPLETE does not count as a difference: the journal lacks the transaction, but its
+    fences show that it has ended. Nor does SKIPPED_BRANCH, a branch that an operator has skipped.
     """
     if apply and not reason.strip():
         raise click.UsageError("--apply needs --reason")
@@ -157,8 +158,10 @@ def reconcile(
         fix = f"If the backup is older, check that time by hand. Otherwise use `--since {kept}`."
         raise CommandError("the comparison is incomplete", cause, fix, PARTLY_DONE)
     if run.misses_loss():
-        cause = "no transaction of the compared time is from before the loss, so the alert remains"
-        fix = "Repeat the command with a longer --since."
+        cause = (
+            "no transaction in the compared period is from before the loss, so the alert remains"
+        )
+        fix = "Rerun the command with a longer --since."
         raise CommandError("the comparison may miss lost transactions", cause, fix, PARTLY_DONE)
 
 
@@ -470,7 +473,7 @@ def _require_agreement(run: _Run, unrepaired: int) -> None:
     if unanswered := run.unanswered():
         cause = f"these participants were not checked: {', '.join(unanswered)}"
         fix = (
-            "Correct the causes above, and repeat the command. If a participant is gone for good, "
+            "Fix the causes above, and rerun the command. If a participant is gone for good, "
             "run `trypact participant remove NAME --force`."
         )
         raise CommandError("the comparison is incomplete", cause, fix, PARTLY_DONE)
@@ -478,7 +481,7 @@ def _require_agreement(run: _Run, unrepaired: int) -> None:
     if unrepaired:
         cause = f"repairs that have failed, are pending or need an operator: {unrepaired}"
         fix = (
-            "Correct the causes above and what `trypact tx stuck` lists, and repeat the command. "
+            "Fix the causes above and those that `trypact tx stuck` lists, and rerun the command. "
             "Skip a branch before you correct it by hand, or the next run applies it too. "
             "If another result is harmless, add `--ignore-result ACTION`."
         )
@@ -494,7 +497,7 @@ def _require_agreement(run: _Run, unrepaired: int) -> None:
             )
         if any(row["kind"] == "LOST_TRANSACTION" for row in rows):
             fix = (
-                "First let the initiators repeat the requests of LOST_TRANSACTION; `-o wide` lists "
+                "First let the initiators retry the requests of LOST_TRANSACTION; `-o wide` lists "
                 "the xids. Only then add `--apply --reason TEXT`, because these requests are "
                 "rejected afterwards, and you must complete the transactions by hand."
             )

@@ -39,7 +39,7 @@ class Replayer:
 
     Args:
         send: replays a page of items, and returns the results of the first items.
-        on_done: is called for each operation that has succeeded.
+        on_done: called for each operation that has succeeded.
     """
 
     def __init__(

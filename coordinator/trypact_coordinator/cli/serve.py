@@ -64,7 +64,7 @@ def _option(name: str, setting: Any, default: str) -> Callable[..., Any]:
 def serve(config: Path | None, shared_listen: str, **flags: object) -> int:
     """Run a coordinator.
 
-    Flags override environment variables, which override the file of --config. Prints "listening on
+    Flags override environment variables, which override the --config file. Prints "listening on
     HOST:PORT" to stderr once it is ready. SIGTERM stops it gracefully, a second SIGTERM at once.
     With --workers, SIGHUP restarts the processes one after another.
     """

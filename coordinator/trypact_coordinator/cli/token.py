@@ -44,7 +44,11 @@ def token() -> None:
     help=f"One of {', '.join(SCOPES)}. Can be repeated.",
 )
 @click.option(
-    "--lifetime", type=duration_ms, default="0s", metavar="DURATION", help="[default unlimited]"
+    "--lifetime",
+    type=duration_ms,
+    default="0s",
+    metavar="DURATION",
+    help="How long the token is valid. [default unlimited]",
 )
 @_secret_file
 @remote_options
@@ -63,7 +67,7 @@ def create(
     request = access_pb2.CreateTokenRequest(
         name=name, scopes=scopes, lifetime_ms=lifetime, secret=_read(secret_file)
     )
-    response = call_once(local_socket(server), timeout, request, f"no token for {name} was made")
+    response = call_once(local_socket(server), timeout, request, f"no token for {name} was created")
     _print_secret(response.secret, secret_file)
     if not response.required:
         click.echo(
@@ -104,15 +108,23 @@ def list_(output: Format, server: str, timeout: int) -> None:
 
 @token.command()
 @click.argument("name")
-@click.option("--add-scope", "add", multiple=True, metavar="SCOPE", help="Can be repeated.")
-@click.option("--remove-scope", "remove", multiple=True, metavar="SCOPE", help="Can be repeated.")
+@click.option(
+    "--add-scope", "add", multiple=True, metavar="SCOPE", help="Scope to add. Can be repeated."
+)
+@click.option(
+    "--remove-scope",
+    "remove",
+    multiple=True,
+    metavar="SCOPE",
+    help="Scope to remove. Can be repeated.",
+)
 @remote_options
 def update(
     name: str, add: tuple[str, ...], remove: tuple[str, ...], server: str, timeout: int
 ) -> None:
     """Change the scopes of a token. Its services need no new token and no restart."""
     if not add and not remove:
-        raise click.UsageError("give --add-scope or --remove-scope")
+        raise click.UsageError("pass --add-scope or --remove-scope")
     request = access_pb2.UpdateTokenRequest(name=name, add_scopes=add, remove_scopes=remove)
     error_message = f"the token of {name} was not updated"
     response = call_once(local_socket(server), timeout, request, error_message)
@@ -133,7 +145,7 @@ def update(
     type=duration_ms,
     default="0s",
     metavar="DURATION",
-    help="Of the new token. [default: it expires when the old token would have]",
+    help="How long the new token is valid. [default: it expires when the old token would have]",
 )
 @_secret_file
 @remote_options
@@ -165,7 +177,7 @@ def revoke(name: str, server: str, timeout: int) -> None:
     """Revoke all tokens of a service or person.
 
     The instances that they have registered are removed, and so are their subscriptions. To keep
-    the messages of a service that stays, use `trypact token rotate NAME --overlap 0s` instead.
+    the messages of a service still in use, run `trypact token rotate NAME --overlap 0s` instead.
     """
     request = access_pb2.RevokeTokenRequest(name=name)
     call_once(local_socket(server), timeout, request, f"the token of {name} was not revoked")

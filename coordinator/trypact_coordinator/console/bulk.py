@@ -23,7 +23,7 @@ _IN_FLIGHT_MAX = 8
 # The transaction has changed since the preview, or its participant has not acknowledged a skip.
 _REJECTED = frozenset({"FAILED_PRECONDITION", "NOT_FOUND"})
 _NO_RESPONSE_ADVICE = (
-    "The skip may have been applied, and a new preview then leaves the branch out. Repeat "
+    "The skip may have been applied, and a new preview then leaves the branch out. Rerun "
     "`trypact tx skip-branch` for it, which reports what is left to correct."
 )
 _POLL_INTERVAL_S = 0.2

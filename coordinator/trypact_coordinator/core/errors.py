@@ -80,15 +80,15 @@ class InvalidArgument(CallerError):
     status = "INVALID_ARGUMENT"
     reason = "INVALID_ARGUMENT"
 
-    def __init__(self, field: str, why: str, allowed: str = "") -> None:
+    def __init__(self, field: str, why: str) -> None:
+        """Create a sentence whose subject is `field`; `why` is the rest: "must be at least 1"."""
         self.field = field
         self.why = why
-        self.allowed = allowed
-        super().__init__(f"{field}: {why}" + (f"; allowed: {allowed}" if allowed else ""))
+        super().__init__(f"{field} {why}")
 
     def within(self, where: str) -> Self:
         """Return the same error with `where` as a prefix of the field."""
-        return type(self)(f"{where}.{self.field}", self.why, self.allowed)
+        return type(self)(f"{where}.{self.field}", self.why)
 
 
 class LimitExceeded(InvalidArgument):
@@ -98,7 +98,7 @@ class LimitExceeded(InvalidArgument):
 
 
 class UnknownParticipant(CallerError):
-    """No participant of that name is registered."""
+    """No participant with that name is registered."""
 
     reason = "UNKNOWN_PARTICIPANT"
 
@@ -147,7 +147,7 @@ class UnknownTransaction(CallerError):
 
 
 class UnknownBranch(CallerError):
-    """The transaction has no branch of that id."""
+    """The transaction has no branch with that id."""
 
     status = "NOT_FOUND"
     reason = "UNKNOWN_BRANCH"
@@ -161,7 +161,7 @@ class UnknownToken(CallerError):
 
 
 class XidConflict(CallerError):
-    """This xid already names a transaction with other content."""
+    """A transaction with this xid already exists with different content."""
 
     status = "ALREADY_EXISTS"
     reason = "XID_CONFLICT"
@@ -180,7 +180,7 @@ class CallNotJoined(CallerError):
 
 
 class BranchConflict(CallerError):
-    """This branch id already names a branch with other content."""
+    """A branch with this id already exists with different content."""
 
     status = "ALREADY_EXISTS"
     reason = "BRANCH_CONFLICT"
@@ -222,7 +222,7 @@ class PivotSent(CallerError):
 
 
 class BranchSettled(CallerError):
-    """The branch is settled already."""
+    """The branch is already settled."""
 
     reason = "BRANCH_SETTLED"
 
@@ -289,14 +289,14 @@ class ShuttingDown(CoordinatorError):
 
 
 class NotReady(CoordinatorError):
-    """This coordinator leaves its work to other coordinators. Retry at another one."""
+    """This coordinator is not ready to serve requests. Retry at another coordinator."""
 
     status = "UNAVAILABLE"
     reason = "NOT_READY"
 
 
 class OtherInstallation(CoordinatorError):
-    """This coordinator belongs to another installation than the caller expects."""
+    """This coordinator belongs to a different installation than the caller expects."""
 
     status = "UNAVAILABLE"
     reason = "OTHER_INSTALLATION"
@@ -356,7 +356,7 @@ class JournalMoved(JournalError):
 
 
 class SchemaMismatch(JournalError):
-    """The journal's schema is of another version. Run `trypact journal migrate`."""
+    """The journal has a different schema version. Run `trypact journal migrate`."""
 
     status = "FAILED_PRECONDITION"
     reason = "SCHEMA_MISMATCH"
@@ -399,9 +399,10 @@ class BadSetting(CoordinatorError):
     status = "INVALID_ARGUMENT"
     reason = "BAD_SETTING"
 
-    def __init__(self, key: str, source: str, why: str) -> None:
+    def __init__(self, key: str, why: str, source: str = "") -> None:
+        """Create a sentence whose subject is `key`; `source` is its flag, variable or file."""
         self.key = key
-        super().__init__(f"{key} ({source}): {why}")
+        super().__init__(f"{key} ({source}) {why}" if source else f"{key} {why}")
 
 
 class CannotListen(CoordinatorError):

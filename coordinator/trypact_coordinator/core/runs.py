@@ -41,7 +41,7 @@ _SKIPPED_CALL_CAUSES = (
     "call, or the service has added no branch"
 )
 _FAILED_CALL_REMEDY = (
-    "A block commits after such a call only if it has repeated the call successfully with the same "
+    "A block commits after such a call only if it has retried the call successfully with the same "
     "id, or has declared it optional"
 )
 _MISSING_RECEIPT_REMEDY = (
@@ -88,7 +88,7 @@ def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> No
         )
         raise AlreadyConfirmed(
             f"{gap}. An earlier run has confirmed the transaction, but the results of this run may "
-            "be wrong. A service must also join a repeated call"
+            "be wrong. A service must also join a retried call"
         )
 
 

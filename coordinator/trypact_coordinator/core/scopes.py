@@ -170,7 +170,7 @@ class Rights:
         if not tx.spec.initiator:
             self.require_branches(branch.spec for branch in tx.branches)
         raise NotAllowed(
-            f"transaction {tx.xid} belongs to another initiator than {self.name!r}, and no scope "
+            f"transaction {tx.xid} belongs to an initiator other than {self.name!r}, and no scope "
             "changes that. Use another xid, or the token of the service that started it"
         )
 
@@ -250,9 +250,9 @@ def reserved_prefixes(scopes: Iterable[str]) -> tuple[str, ...]:
 def check_scopes(scopes: Sequence[str]) -> None:
     """Check the scopes of a token. Raises InvalidArgument or LimitExceeded."""
     if not scopes:
-        raise InvalidArgument("scopes", "is empty", ", ".join(SCOPES))
+        raise InvalidArgument("scopes", f"must not be empty; choose from {', '.join(SCOPES)}")
     if len(scopes) > SCOPES_MAX:
-        raise LimitExceeded("scopes", f"has {len(scopes)}", f"at most {SCOPES_MAX}")
+        raise LimitExceeded("scopes", f"must have at most {SCOPES_MAX} items, got {len(scopes)}")
     for scope in scopes:
         kind, colon, argument = scope.partition(":")
         if colon and kind == PARTICIPANT:
@@ -262,21 +262,29 @@ def check_scopes(scopes: Sequence[str]) -> None:
         elif colon and kind == XID:
             _check_prefix(argument)
         elif scope not in SCOPES:
-            raise InvalidArgument("scopes", f"{scope!r} is not a scope", ", ".join(SCOPES))
+            raise InvalidArgument(
+                "scopes", f"must each be one of {', '.join(SCOPES)}, got {scope!r}"
+            )
 
 
 def _check_pattern(pattern: str) -> None:
     try:
         check_topic("scopes", pattern.removesuffix(".*"))
     except InvalidArgument:
-        allowed = "an action or a topic, such as order.paid, or its first words and .*: order.*"
-        raise InvalidArgument("scopes", f"{pattern!r} is not a pattern", allowed) from None
+        raise InvalidArgument(
+            "scopes",
+            f"has the invalid pattern {pattern!r}; use an action or a topic, such as order.paid, "
+            "or its first words with a wildcard, such as order.*",
+        ) from None
 
 
 def _check_prefix(prefix: str) -> None:
     check_id("scopes", prefix, XID_BYTES_MAX)
     if prefix.endswith("*"):
-        raise InvalidArgument("scopes", f"the prefix {prefix!r} is a pattern", "text without *")
+        raise InvalidArgument("scopes", f"must have an xid prefix without *, got {prefix!r}")
     if prefix.startswith("0"):
-        why = f"the prefix {prefix!r} begins with 0, like the generated xids of all services"
-        raise InvalidArgument("scopes", why, "a prefix such as order-")
+        raise InvalidArgument(
+            "scopes",
+            f"must not reserve the prefix {prefix!r}, because the generated xids of all services "
+            "begin with 0; use a prefix such as order-",
+        )

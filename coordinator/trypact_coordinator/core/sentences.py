@@ -50,7 +50,7 @@ _SKIP_DETAILS = {
 _SKIP_ADVICE = {
     SkipResult.JOURNAL_ONLY: (
         "{call} was skipped in the journal only, so it may have taken effect, or may still do so. "
-        "If {participant} returns, repeat `trypact tx skip-branch` before you correct its data."
+        "If {participant} returns, rerun `trypact tx skip-branch` before you correct its data."
     ),
     SkipResult.NOT_APPLIED: (
         "{call} had not taken effect, and no longer can. Correct the data of {participant} by "

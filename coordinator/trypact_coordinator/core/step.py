@@ -105,7 +105,7 @@ def begin(
     """
     check_spec(spec)
     if not branches and not spec.interactive:
-        raise InvalidArgument("branches", "is empty", f"1 to {BRANCHES_MAX}")
+        raise InvalidArgument("branches", f"must have 1 to {BRANCHES_MAX} items, got 0")
     check_branches(branches, interactive=spec.interactive)
     transaction = Transaction(
         spec=spec,
@@ -203,7 +203,7 @@ def _registered(draft: Draft, event: Registered) -> None:
     if not draft.tx.spec.interactive:
         if not draft.tx.branches and not draft.tx.spec.fingerprint:  # see `tombstone`
             raise already_cancelled(draft.tx)
-        raise InvalidArgument("xid", "is a one-shot transaction, which accepts no more branches")
+        raise InvalidArgument("xid", "names a one-shot transaction, which accepts no more branches")
     branches = (event.branch, *event.deliveries)
     new = not_yet_admitted(draft.current(), branches)
     _require_admissible(draft.tx, new)
@@ -222,8 +222,9 @@ def _call_ended(draft: Draft, event: CallEnded) -> None:
         return
     if event.call_id not in tx.ended_calls:
         if len(tx.ended_calls) >= JOINED_CALLS_MAX:
-            why = f"is call {JOINED_CALLS_MAX + 1} that has joined the transaction"
-            raise LimitExceeded("call_id", why, f"at most {JOINED_CALLS_MAX}")
+            raise LimitExceeded(
+                "call_id", f"exceeds the limit of {JOINED_CALLS_MAX} joined calls per transaction"
+            )
         draft.update(ended_calls=(*tx.ended_calls, event.call_id))
         draft.log(EntryKind.CALL_ENDED, detail=event.call_id)
         draft.write_forced()
@@ -297,7 +298,7 @@ def _cancel_delivery_requested(draft: Draft, event: CancelDeliveryRequested) -> 
     if not branches:
         raise UnknownBranch(f"transaction {tx.xid} has no branch {event.branch_id!r}")
     if not branches[0].spec.delay_ms:
-        raise InvalidArgument("branch_id", "has no delay", "a message or notice with a delay")
+        raise InvalidArgument("branch_id", "must name a message or notice with a delay")
     if not tx.decided:
         raise NotDecided
     if all(b.state is BranchState.REGISTERED and draft.now < b.due_at for b in branches):
@@ -418,13 +419,13 @@ def _require_open(draft: Draft) -> None:
 
 def _decide_command(draft: Draft, event: DecideCommand) -> None:
     if event.decision not in (Decision.CONFIRM, Decision.CANCEL):
-        raise InvalidArgument("decision", f"is {event.decision.name}", "CONFIRM or CANCEL")
+        raise InvalidArgument("decision", f"must be CONFIRM or CANCEL, got {event.decision.name}")
     if draft.tx.decision is not event.decision:
         _require_undecided(draft.tx)
     if event.decision is Decision.CONFIRM:
         _require_named_branches(draft, event.branch_ids)
     elif event.branch_ids:
-        raise InvalidArgument("branch_ids", "is set, but Cancel applies to all branches", "none")
+        raise InvalidArgument("branch_ids", "must be empty, because Cancel applies to all branches")
     if draft.tx.decided:
         raise NothingToChange
     doubt = draft.tx.doubt
@@ -465,9 +466,9 @@ def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
     Only a Commit shows that an interactive transaction is complete. If its initiator stopped
     between a debit and a credit, every Try is OK too, and Confirm would apply the debit alone.
     """
-    allowed = "the ids of all tcc and saga branches of the complete transaction"
+    rule = "must name all tcc and saga branches of the complete transaction"
     if not named:
-        raise InvalidArgument("branch_ids", "is empty", allowed)
+        raise InvalidArgument("branch_ids", f"is empty, but {rule}")
     present = [branch.spec.id for branch in draft.branches if not branch.spec.is_delivery]
     for branch_id in named:
         if branch_id not in present:
@@ -479,7 +480,7 @@ def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
             )
     for branch_id in present:
         if branch_id not in named:
-            raise InvalidArgument("branch_ids", f"omits {branch_id!r}", allowed)
+            raise InvalidArgument("branch_ids", f"omits {branch_id!r}, but {rule}")
 
 
 _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {

@@ -62,7 +62,8 @@ def _check_after(specs: Sequence[BranchSpec], field: str) -> None:
         for named in published.intersection(spec.after):
             raise InvalidArgument(
                 f"{field}[{index}].after",
-                f"names {named!r}, a message to a topic; only messages to one action can be named",
+                f"must not name {named!r}, which is a message to a topic; name only messages to a "
+                "single action",
             )
 
 

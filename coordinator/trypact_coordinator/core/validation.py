@@ -28,7 +28,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _ESCAPE = re.compile(rb"\\.")
 _DEPTH_CHANGES = dict(zip(b"[{]}", (1, 1, -1, -1), strict=True))
 _NO_BRACKETS = bytes(byte for byte in range(256) if byte not in _DEPTH_CHANGES)
-_VISIBLE_ALLOWED = "visible ASCII characters (no spaces, no line breaks)"
+_VISIBLE_CHARACTERS = "visible ASCII characters (no spaces or line breaks)"
 
 
 def check_size(field: str, value: str | bytes, most: int) -> None:
@@ -37,13 +37,13 @@ def check_size(field: str, value: str | bytes, most: int) -> None:
         return  # a character has at most 4 bytes in UTF-8
     size = len(value.encode()) if isinstance(value, str) else len(value)
     if size > most:
-        raise LimitExceeded(field, f"is {size} bytes long", f"at most {most}")
+        raise LimitExceeded(field, f"must be at most {most} bytes, got {size}")
 
 
 def check_range(field: str, value: int, least: int, most: int) -> None:
     """Raise InvalidArgument for a number outside of these bounds."""
     if not least <= value <= most:
-        raise InvalidArgument(field, f"is {value}", f"{least} to {most}")
+        raise InvalidArgument(field, f"must be between {least} and {most}, got {value}")
 
 
 def check_id(field: str, value: str, most: int) -> None:
@@ -52,11 +52,9 @@ def check_id(field: str, value: str, most: int) -> None:
     if visible and 0 < len(value) <= most:
         return
     if not value:
-        raise InvalidArgument(field, "is missing", f"1 to {most} {_VISIBLE_ALLOWED}")
+        raise InvalidArgument(field, f"must not be empty; use 1 to {most} {_VISIBLE_CHARACTERS}")
     check_size(field, value, most)
-    raise InvalidArgument(
-        field, "has a character outside visible ASCII", f"1 to {most} {_VISIBLE_ALLOWED}"
-    )
+    raise InvalidArgument(field, f"must contain only {_VISIBLE_CHARACTERS}")
 
 
 def check_xid(xid: str) -> None:
@@ -68,7 +66,7 @@ def check_participant(name: str) -> None:
     """Check a participant's name."""
     check_size("participant", name, limits.ACTION_HALF_BYTES_MAX)
     if not _PARTICIPANT.fullmatch(name):
-        raise InvalidArgument("participant", f"{name!r} is not a name", "a lower-case word")
+        raise InvalidArgument("participant", f"must be a lower-case word, got {name!r}")
 
 
 def check_requirement(name: str) -> None:
@@ -78,8 +76,8 @@ def check_requirement(name: str) -> None:
     if not (_PARTICIPANT.fullmatch(name) or _ACTION.fullmatch(name)):
         raise InvalidArgument(
             "requires",
-            f"{name!r} is neither a participant nor an action",
-            "a name in lower case, such as account or account.debit",
+            "must name a participant or an action in lower case, such as account or "
+            f"account.debit, got {name!r}",
         )
 
 
@@ -88,7 +86,7 @@ def check_topic(field: str, topic: str) -> None:
     check_size(field, topic, limits.TOPIC_BYTES_MAX)
     if not _TOPIC.fullmatch(topic):
         raise InvalidArgument(
-            field, f"{topic!r} is not a topic", "lower-case words and dots, such as order.paid"
+            field, f"must consist of lower-case words and dots, such as order.paid, got {topic!r}"
         )
 
 
@@ -97,14 +95,16 @@ def check_spec(spec: Spec) -> None:
     check_xid(spec.xid)
     if not spec.name:
         raise InvalidArgument(
-            "name", "is missing", f"1 to {limits.NAME_BYTES_MAX} bytes, such as order.submit"
+            "name", f"is required; use 1 to {limits.NAME_BYTES_MAX} bytes, such as order.submit"
         )
     check_size("name", spec.name, limits.NAME_BYTES_MAX)
     if not spec.name.isprintable():
-        raise InvalidArgument("name", "has an unprintable character")
+        raise InvalidArgument("name", "must contain only printable characters")
     check_range("timeout_ms", spec.timeout_ms, limits.TIMEOUT_MS_MIN, limits.TIMEOUT_MS_MAX)
     if len(spec.labels) > limits.LABELS_MAX:
-        raise LimitExceeded("labels", f"has {len(spec.labels)}", f"at most {limits.LABELS_MAX}")
+        raise LimitExceeded(
+            "labels", f"must have at most {limits.LABELS_MAX} entries, got {len(spec.labels)}"
+        )
     for key, value in spec.labels:
         check_id("labels", key, limits.LABEL_KEY_BYTES_MAX)
         check_size(f"labels[{key}]", value, limits.LABEL_VALUE_BYTES_MAX)
@@ -129,7 +129,8 @@ def check_branches(
     """
     if len(new) + len(known) > limits.BRANCHES_MAX:
         raise LimitExceeded(
-            "branches", f"would be {len(new) + len(known)}", f"at most {limits.BRANCHES_MAX}"
+            "branches",
+            f"must have at most {limits.BRANCHES_MAX} items, got {len(new) + len(known)} in total",
         )
     by_id: dict[str, BranchSpec] = {}
     total = 0
@@ -142,7 +143,9 @@ def check_branches(
         try:
             _check_branch(spec)
             if spec.id in by_id:
-                raise InvalidArgument("id", f"{spec.id!r} is used by another branch")
+                raise InvalidArgument(
+                    "id", f"must be unique, but another branch has the id {spec.id!r}"
+                )
             if spec.pivot:
                 _check_sole_pivot(pivot, interactive=interactive)
                 pivot = spec
@@ -162,8 +165,8 @@ def check_branches(
     if total > limits.TRANSACTION_BYTES_MAX:
         raise LimitExceeded(
             "branches.payload",
-            f"has {total} bytes in all branches together",
-            f"at most {limits.TRANSACTION_BYTES_MAX}",
+            f"must total at most {limits.TRANSACTION_BYTES_MAX} bytes for all branches, got "
+            f"{total}",
         )
 
 
@@ -172,7 +175,9 @@ def check_deliveries(specs: Sequence[BranchSpec]) -> None:
     for index, spec in enumerate(specs):
         if not spec.is_delivery:
             kind = spec.kind.name.lower()
-            raise InvalidArgument(f"deliveries[{index}].kind", f"is {kind}", "message or notice")
+            raise InvalidArgument(
+                f"deliveries[{index}].kind", f"must be message or notice, got {kind}"
+            )
 
 
 def _check_branch(spec: BranchSpec) -> None:
@@ -184,7 +189,7 @@ def _check_branch(spec: BranchSpec) -> None:
     if spec.attempts_max or spec.retry_for_ms or spec.pivot:
         _check_pivot_and_budget(spec)
     if spec.share_result and spec.is_delivery:
-        raise InvalidArgument("share_result", "is only for tcc and saga branches")
+        raise InvalidArgument("share_result", "applies only to tcc and saga branches")
 
 
 @lru_cache(4096)
@@ -194,8 +199,7 @@ def check_action(action: str) -> None:
     if not _ACTION.fullmatch(action):
         raise InvalidArgument(
             "action",
-            f"{action!r} is not an action",
-            "participant.verb in lower case, such as inventory.reserve",
+            f"must be participant.verb in lower case, such as inventory.reserve, got {action!r}",
         )
 
 
@@ -203,21 +207,23 @@ def _check_delivery(spec: BranchSpec) -> None:
     """Check the fields that only messages and notices have."""
     if not spec.is_delivery:
         field = "on" if spec.on is not DeliverOn.CONFIRM else "delay_ms"
-        raise InvalidArgument(field, "is only for messages and notices")
+        raise InvalidArgument(field, "applies only to messages and notices")
     check_range("delay_ms", spec.delay_ms, 0, limits.DELAY_MS_MAX)
 
 
 def _check_pivot_and_budget(spec: BranchSpec) -> None:
     if spec.pivot and spec.kind is not Kind.SAGA:
-        raise InvalidArgument("pivot", "is only for saga steps")
+        raise InvalidArgument("pivot", "applies only to saga steps")
     if spec.is_local_commit:
         local_commit_database(spec)
     budget = _budget_field(spec)
     if spec.pivot and budget:
-        raise InvalidArgument(budget, "is not for a pivot, which is retried until it is answered")
+        raise InvalidArgument(
+            budget, "does not apply to a pivot, which is retried until it is answered"
+        )
     if spec.kind is Kind.MESSAGE:
         raise InvalidArgument(
-            budget, "is not for a message, which is retried until it is delivered"
+            budget, "does not apply to a message, which is retried until it is delivered"
         )
     check_range("attempts_max", spec.attempts_max, 0, limits.ATTEMPTS_MAX)
     check_range("retry_for_ms", spec.retry_for_ms, 0, limits.TIMEOUT_MS_MAX)
@@ -229,8 +235,9 @@ def local_commit_database(spec: BranchSpec) -> str:
         name = msgspec.json.decode(spec.payload, type=str)
         if not name or is_database_name(name):
             return name
-    allowed = 'the name of its database as a JSON string, or ""'
-    raise InvalidArgument("payload", "is invalid for a local commit", allowed)
+    raise InvalidArgument(
+        "payload", 'of a local commit must be the name of its database as a JSON string, or ""'
+    )
 
 
 def _budget_field(spec: BranchSpec) -> str:
@@ -241,10 +248,12 @@ def _budget_field(spec: BranchSpec) -> str:
 def _check_sole_pivot(other: BranchSpec | None, *, interactive: bool) -> None:
     if interactive:
         raise InvalidArgument(
-            "pivot", "is not for an interactive transaction, whose initiator decides"
+            "pivot", "is not allowed in an interactive transaction, because its initiator decides"
         )
     if other is not None:
-        raise InvalidArgument("pivot", f"is set, and {other.id!r} is already the pivot", "one")
+        raise InvalidArgument(
+            "pivot", f"must be set on only one branch, and {other.id!r} is already the pivot"
+        )
 
 
 def _check_around_pivot(pivot: BranchSpec, specs: Sequence[BranchSpec]) -> None:
@@ -259,18 +268,19 @@ def _check_around_pivot(pivot: BranchSpec, specs: Sequence[BranchSpec]) -> None:
             raise InvalidArgument(
                 f"{where}.after",
                 f"puts {spec.id!r} neither before nor after the pivot {pivot.id!r}; add it to the "
-                "pivot's `after`, or add the pivot to this one",
+                "pivot's `after`, or add the pivot to this branch's `after`",
             )
         if spec.kind is not Kind.SAGA:
             raise InvalidArgument(
                 f"{where}.after",
-                f"puts a tcc branch after the pivot {pivot.id!r}, where nothing can be cancelled",
-                "saga steps, messages and notices",
+                f"puts a tcc branch after the pivot {pivot.id!r}, where nothing can be cancelled; "
+                "only saga steps, messages and notices can follow a pivot",
             )
         if budget := _budget_field(spec):
             raise InvalidArgument(
                 f"{where}.{budget}",
-                f"is not for a step after the pivot {pivot.id!r}; it is retried until it succeeds",
+                f"does not apply to a step after the pivot {pivot.id!r}, which is retried until it "
+                "succeeds",
             )
 
 
@@ -279,18 +289,23 @@ def _check_after(field: str, spec: BranchSpec, by_id: dict[str, BranchSpec]) -> 
         raise InvalidArgument(field, "names a branch twice")
     for named in spec.after:
         if named not in by_id:
-            raise InvalidArgument(field, f"names {named!r}, which is no branch of the transaction")
+            raise InvalidArgument(
+                field, f"names {named!r}, which is not a branch of the transaction"
+            )
         if by_id[named].is_delivery and not spec.is_delivery:
             raise InvalidArgument(
                 field,
-                f"names {named!r}, a {by_id[named].kind.name.lower()}, which follows the decision; "
-                f"a {spec.kind.name.lower()} branch precedes it",
-                "tcc and saga branches",
+                f"names the {by_id[named].kind.name.lower()} {named!r}, which is sent after the "
+                f"decision; a {spec.kind.name.lower()} branch can only follow tcc and saga "
+                "branches",
             )
     shared = sum(by_id[named].share_result for named in spec.after)
     if shared > limits.SHARED_RESULTS_MAX:
-        why = f"names {shared} branches with share_result, whose results may not fit into one call"
-        raise LimitExceeded(field, why, f"at most {limits.SHARED_RESULTS_MAX}")
+        raise LimitExceeded(
+            field,
+            f"must name at most {limits.SHARED_RESULTS_MAX} branches with share_result, so that "
+            f"their results fit into one call, got {shared}",
+        )
 
 
 def fingerprint(
@@ -327,11 +342,11 @@ def check_signing_secret(secret: str) -> None:
     with suppress(ValueError):
         if secret.startswith(SECRET_PREFIX) and least <= len(key_of(secret)) <= most:
             return
-    allowed = (
-        f"{SECRET_PREFIX} and {least} to {most} random bytes in base64, as from "
-        f"`echo {SECRET_PREFIX}$(openssl rand -base64 32)`"
+    raise InvalidArgument(
+        "secret",
+        f"must be {SECRET_PREFIX} followed by {least} to {most} random bytes in base64; generate "
+        f"it with `echo {SECRET_PREFIX}$(openssl rand -base64 32)`",
     )
-    raise InvalidArgument("secret", "is not a signing secret", allowed)
 
 
 def check_http_payload(spec: BranchSpec) -> None:
@@ -340,15 +355,15 @@ def check_http_payload(spec: BranchSpec) -> None:
     The payload is part of each call, so the participant could not read the Cancel either.
     """
     if not is_json(spec.payload):
-        fault = "is not JSON"
-        allowed = "one JSON value in UTF-8, or no payload"
+        rule = "empty or one JSON value in UTF-8"
     elif _is_too_deep(spec.payload):
-        fault = "is nested too deeply"
-        allowed = f"at most {limits.PAYLOAD_DEPTH_MAX} levels"
+        rule = f"nested at most {limits.PAYLOAD_DEPTH_MAX} levels deep"
     else:
         return
-    why = f"of branch {spec.id!r} {fault}, and {spec.action} is called over HTTP"
-    raise InvalidArgument("payload", why, allowed)
+    raise InvalidArgument(
+        "payload",
+        f"of branch {spec.id!r} must be {rule}, because {spec.action} is called over HTTP",
+    )
 
 
 def _is_too_deep(payload: bytes) -> bool:

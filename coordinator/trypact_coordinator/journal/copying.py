@@ -55,8 +55,11 @@ async def copy(source: str, target: str, owner: str) -> RowCounts:
         await _require_consistent(source)
         async with backend(target).session(target) as new:
             if any(astuple(await _count(new))):
-                why = f"the journal {hide_secrets(target)} is not empty"
-                raise InvalidArgument("TO", why, "an empty database")
+                raise InvalidArgument(
+                    "TO",
+                    f"must be an empty database, but the journal {hide_secrets(target)} is not "
+                    "empty",
+                )
             await _copy_transactions(source, new)
             # Only now, because the server would end a session that has been idle meanwhile.
             async with backend(source).session(source) as old:

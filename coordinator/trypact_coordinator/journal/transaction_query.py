@@ -38,7 +38,7 @@ def read_cursor(cursor: str) -> tuple[int, str]:
     """Return the (created_at, xid) in a cursor. Raises InvalidArgument."""
     found = _CURSOR.fullmatch(cursor)
     if found is None:
-        raise InvalidArgument("page_token", "is invalid", "a next_page_token, or empty")
+        raise InvalidArgument("page_token", "must be empty or the next_page_token of a response")
     return int(found[1]), found[2]
 
 

@@ -42,7 +42,10 @@ def sqlite_path(url: str) -> Path:
     Raises InvalidArgument.
     """
     if not url.startswith("sqlite:///") or urlsplit(url).query:
-        raise invalid_url(url, "does not name a file: a path needs three slashes, or four")
+        raise invalid_url(
+            url,
+            "does not name a file: a relative path needs three slashes, and an absolute path four",
+        )
     path = unquote(urlsplit(url).path)[1:]
     if not path or path.endswith("/") or path == ":memory:":
         raise invalid_url(url, "does not name a file")
@@ -51,4 +54,4 @@ def sqlite_path(url: str) -> Path:
 
 def invalid_url(url: str, problem: str, allowed: str = ALL_URLS) -> InvalidArgument:
     """Return the error for an invalid URL, without its password."""
-    return InvalidArgument("journal", f"{hide_secrets(url)!r} {problem}", allowed)
+    return InvalidArgument("journal", f"{hide_secrets(url)!r} {problem}; use {allowed}")

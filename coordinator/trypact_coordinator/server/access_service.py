@@ -149,8 +149,11 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         """Check the hashes of the audit log."""
         heads = [each for head in request.heads for each in parse_hashes(head)[:1]]
         if len(heads) != len(request.heads):
-            remedy = "the whole `hash` of a line `audit` in the log of a coordinator"
-            raise InvalidArgument("heads", "has an invalid hash", remedy)
+            raise InvalidArgument(
+                "heads",
+                "has an invalid hash; copy the whole `hash` of an `audit` line in a coordinator's "
+                "log",
+            )
         verifier = await self._audit.verify(heads)
         problems = verifier.problems
         return access_pb2.VerifyAuditResponse(
@@ -206,6 +209,6 @@ def _decode_cursor(token: str) -> tuple[int, int, int]:
         return _END, 0, 0
     parts = token[:64].split(".")
     if len(parts) != 3 or not all(part.isdecimal() and int(part) <= _END for part in parts):
-        raise InvalidArgument("page_token", "is not valid", "the next_page_token of a response")
+        raise InvalidArgument("page_token", "must be the next_page_token of a response")
     at, chain, number = map(int, parts)
     return at, chain, number

@@ -212,7 +212,7 @@ class ExecuteStream:
         field = item.WhichOneof("request")
         if field is None:
             allowed = ", ".join(["execute", *self._unary_methods])
-            self.reply(request, InvalidArgument("request", "is missing", allowed))
+            self.reply(request, InvalidArgument("request", f"is required; set one of {allowed}"))
             return
         # A copy, because a part of a message keeps the whole message in memory.
         message = type(getattr(item, field))()

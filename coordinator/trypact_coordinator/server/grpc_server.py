@@ -278,7 +278,7 @@ class Server:
                 # Unlike HeldElsewhere, this makes the client select another coordinator.
                 raise NotReady(
                     "This coordinator cannot reach a participant, and cannot forward the request. "
-                    "Repeat it at another coordinator."
+                    "Retry it at another coordinator."
                 ) from None
             raise
 

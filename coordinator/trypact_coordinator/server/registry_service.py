@@ -268,10 +268,12 @@ def _owner_of_url() -> Credential:
 def _end_of(instance: Instance) -> str:
     """Return a warning if the registration of a URL can end without a command; otherwise ""."""
     if instance.is_anonymous:
-        return "this registration ends when tokens become required; repeat it with a token before"
+        return "this registration ends when tokens become required; register with a token first"
     if instance.credential.token_id:
         name = instance.credential.name
-        return f"this registration ends with the token of {name!r}; repeat it with each new token"
+        return (
+            f"this registration ends with the token of {name!r}; register again with each new token"
+        )
     return ""
 
 

@@ -19,13 +19,13 @@ def check_revision(metadata: Mapping[str, str]) -> None:
     revision = metadata.get(REVISION_KEY)
     if revision in _SERVED or (revision is None and INSTALLATION not in metadata):
         return
-    allowed = f"allowed: revision={' or '.join(_SERVED)}"
+    served = f"this coordinator supports revision={' or '.join(_SERVED)}"
     if not revision:
         raise UnsupportedRevision(
-            f"The request names no revision of the protocol; {allowed}. If a trypact library or "
+            f"The request names no revision of the protocol; {served}. If a trypact library or "
             "command has sent it, upgrade that sender to the coordinator's version."
         )
     raise UnsupportedRevision(
-        f"The request has revision {revision[:16]!r} of the protocol; {allowed}. Upgrade the "
+        f"The request has revision {revision[:16]!r} of the protocol; {served}. Upgrade the "
         "coordinator or the sender, whichever is older."
     )

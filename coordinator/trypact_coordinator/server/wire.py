@@ -72,8 +72,13 @@ def member_of(enum: type[_EnumT], number: int, field: str) -> _EnumT:
     try:
         return enum(number)
     except ValueError:
-        why = f"is {number}, which this coordinator does not support" if number else "is missing"
-        raise InvalidArgument(field, why, ", ".join(m.name for m in enum)) from None
+        names = ", ".join(member.name for member in enum)
+        raise InvalidArgument(
+            field,
+            f"must be one of {names}, got {number}"
+            if number
+            else f"is required; set one of {names}",
+        ) from None
 
 
 _KINDS = {kind.value: kind for kind in Kind}
@@ -108,9 +113,9 @@ def _branch_spec(branch: transaction_pb2.Branch) -> BranchSpec:
 
 def _topic(branch: transaction_pb2.Branch) -> str:
     if branch.kind != transaction_pb2.BRANCH_KIND_MESSAGE:
-        raise InvalidArgument("topic", "is allowed for messages only")
+        raise InvalidArgument("topic", "applies only to messages")
     if branch.action:
-        raise InvalidArgument("topic", "is set together with an action", "only one of them")
+        raise InvalidArgument("topic", "cannot be combined with an action; set only one of them")
     return branch.topic
 
 
@@ -119,7 +124,9 @@ def branch_specs(
 ) -> tuple[BranchSpec, ...]:
     """Convert a list of branches. Checks its length first."""
     if len(branches) > limits.BRANCHES_MAX:
-        raise LimitExceeded(field, f"has {len(branches)}", f"at most {limits.BRANCHES_MAX}")
+        raise LimitExceeded(
+            field, f"must have at most {limits.BRANCHES_MAX} items, got {len(branches)}"
+        )
     specs: list[BranchSpec] = []
     for branch in branches:
         try:
@@ -196,8 +203,10 @@ def _run_fields(
     for name in request.requires:
         check_requirement(name)
     if request.call_ids and not request.run_id:
-        allowed = "the id of the run, as in the header trypact-run of its calls"
-        raise InvalidArgument("run_id", "is missing, although the run has made calls", allowed)
+        raise InvalidArgument(
+            "run_id",
+            "is required when the run has made calls; send the value of their trypact-run header",
+        )
     return {
         "branch_ids": branch_ids,
         "call_ids": tuple(request.call_ids),
@@ -219,7 +228,7 @@ def wait_until_of(wait_until: int) -> WaitUntil:
     until = _WAIT_UNTIL.get(wait_until)
     if until is None:
         raise InvalidArgument(
-            "wait_until", f"is {wait_until}", "SETTLED, DECIDED, BEGUN, PIVOT_SENT"
+            "wait_until", f"must be SETTLED, DECIDED, BEGUN or PIVOT_SENT, got {wait_until}"
         )
     return until
 
@@ -241,7 +250,7 @@ def operation_of(number: int) -> Operation:
 def decision_of(number: int) -> Decision:
     """Convert an operator's decision: CONFIRM or CANCEL."""
     if number not in (Decision.CONFIRM.value, Decision.CANCEL.value):
-        raise InvalidArgument("decision", "is neither CONFIRM nor CANCEL", "CONFIRM, CANCEL")
+        raise InvalidArgument("decision", "must be CONFIRM or CANCEL")
     return Decision(number)
 
 
@@ -254,23 +263,29 @@ def reported_answer(answer: transaction_pb2.Answer, ahead_us: int = 0) -> Ok | R
     if kind == "ok":
         check_size("answer.ok.result", answer.ok.result, limits.RESULT_BYTES_MAX)
         if (expires_at_us := answer.ok.expires_at_us) < 0:
-            raise InvalidArgument("answer.ok.expires_at_us", f"is {expires_at_us}", "at least 0")
+            raise InvalidArgument(
+                "answer.ok.expires_at_us", f"must be at least 0, got {expires_at_us}"
+            )
         return Ok(answer.ok.result, expires_at_us and max(1, expires_at_us + ahead_us))
     if kind == "refused":
         check_size("answer.refused.reason", answer.refused.reason, limits.REASON_BYTES_MAX)
         return Refused(answer.refused.reason, answer.refused.failed)
-    raise InvalidArgument("answer", f"is {kind or 'missing'}", "ok, refused")
+    raise InvalidArgument("answer", f"must be ok or refused, got {kind or 'nothing'}")
 
 
 def instance_of(request: registry_pb2.RegisterRequest, renewed_at: int) -> Instance:
     """Convert the registration of an instance. Checks the lengths of its lists first."""
     if (count := len(request.actions)) > limits.ACTIONS_MAX:
-        raise InvalidArgument("actions", f"has {count}", f"1 to {limits.ACTIONS_MAX}")
+        raise InvalidArgument("actions", f"must have 1 to {limits.ACTIONS_MAX} items, got {count}")
     if (count := sum(len(action.topics) for action in request.actions)) > limits.ACTIONS_MAX:
-        raise LimitExceeded("actions.topics", f"has {count}", f"at most {limits.ACTIONS_MAX}")
+        raise LimitExceeded(
+            "actions.topics", f"must have at most {limits.ACTIONS_MAX} items, got {count}"
+        )
     for index, action in enumerate(request.actions):
         if (count := len(action.kinds)) > len(Kind):
-            raise LimitExceeded(f"actions[{index}].kinds", f"has {count}", f"at most {len(Kind)}")
+            raise LimitExceeded(
+                f"actions[{index}].kinds", f"must have at most {len(Kind)} items, got {count}"
+            )
     return Instance(
         participant=request.participant,
         instance=request.instance,

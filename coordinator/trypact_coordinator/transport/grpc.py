@@ -109,8 +109,11 @@ class GrpcTransport:
         """Raise InvalidArgument unless an address is permitted, or has an unresolved host name."""
         parsed = parse_endpoint(address)
         if parsed is None:
-            forms = "HOST:PORT, dns:///HOST:PORT or unix:PATH, each also after `tls:`"
-            raise InvalidArgument("endpoint", f"{address!r} has an unsupported form", forms)
+            raise InvalidArgument(
+                "endpoint",
+                "must be HOST:PORT, dns:///HOST:PORT or unix:PATH, optionally after `tls:`, got "
+                f"{address!r}",
+            )
         remedy = "TLS (see docs/how-to/secure.md#tls)"
         self._resolver.require_tls("endpoint", address, parsed, remedy)
         try:

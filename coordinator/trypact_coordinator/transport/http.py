@@ -148,8 +148,9 @@ class HttpTransport:
         parsed = parse_url(address)
         if parsed is None:
             # Without the URL, which may contain a password.
-            forms = "https://HOST[:PORT][/PATH], without a user, a password or a query"
-            raise InvalidArgument("url", "has an unsupported form", forms)
+            raise InvalidArgument(
+                "url", "must be https://HOST[:PORT][/PATH], without a user, a password or a query"
+            )
         self._resolver.require_tls("url", address, parsed, "https://")
         try:
             with contextlib.suppress(TimeoutError):

@@ -50,9 +50,11 @@ class Resolver:
     def require_tls(self, field: str, address: str, parsed: ParsedEndpoint, remedy: str) -> None:
         """Raise InvalidArgument for a new endpoint that needs TLS and has none."""
         if self._needs_loopback(parsed) and not parsed.is_local:
-            why = f"{address!r} has no TLS, so others could read the calls and forge their answers"
-            allowed = f"{remedy}, a loopback address, or a coordinator with --insecure"
-            raise InvalidArgument(field, why, allowed)
+            raise InvalidArgument(
+                field,
+                f"{address!r} has no TLS, so others could read the calls and forge their answers; "
+                f"use {remedy} or a loopback address, or start the coordinator with --insecure",
+            )
 
     def _needs_loopback(self, parsed: ParsedEndpoint) -> bool:
         return not (parsed.has_tls or self._insecure)

@@ -34,7 +34,7 @@ from trypact_coordinator.transport.resolver import NoTarget
 SERVICE = participant_pb2.DESCRIPTOR.services_by_name["ParticipantService"].full_name
 
 CLOSED = Unknown("CANCELLED: the coordinator is shutting down")
-BAD_DATABASE = f"a database has an invalid name; allowed: {DATABASE_NAMES}"
+BAD_DATABASE = f"a database has an invalid name; use {DATABASE_NAMES}"
 # The failures that gRPC statuses stand for. Any other status is an error of the participant.
 _STATUS_FAILURES = {
     grpc.StatusCode.UNAVAILABLE: Failure.UNREACHABLE,

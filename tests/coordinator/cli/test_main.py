@@ -91,7 +91,7 @@ def test_group_without_command_prints_its_help(
         (["tx", "list", "-o", "yaml"], "'yaml' is not one of table, wide, json, jsonl, csv, ids"),
         (["tx", "list", "--since", "5"], "'5' is not a duration"),
         (["tx", "list", "--limit", "0"], "0 is not in the range"),
-        (["tx", "list", "--label", "x"], "'x' has no value"),
+        (["tx", "list", "--label", "x"], "must have a key and a value, got 'x'"),
     ],
 )
 def test_usage_error_prints_cause_and_fix_and_exits_with_2(

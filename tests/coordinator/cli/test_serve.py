@@ -162,7 +162,7 @@ async def test_serve_reports_invalid_addresses_journals_and_settings(tmp_path: P
     assert "there is no folder" in no_folder.error
     assert folder.code == 1
     assert bad.code == 2
-    assert "call-timeout (--call-timeout): 'soon' is not a duration" in bad.error
+    assert "call-timeout (--call-timeout) is invalid: 'soon' is not a duration" in bad.error
     codes = {result.code for result in (taken, http_taken, locked, no_port, no_folder)}
     assert codes == {1}
 
@@ -336,8 +336,8 @@ async def test_journal_commands_reject_non_journal_databases(tmp_path: Path) -> 
     assert "Set --journal to another file or database" in result.error
     assert os.listdir(tmp_path) == ["other.db"]
     assert (bare.code, memory.code) == (2, 2)
-    assert "allowed: sqlite:///file.db" in bare.error
-    assert "allowed: sqlite:///file.db" in memory.error
+    assert "; use sqlite:///file.db" in bare.error
+    assert "; use sqlite:///file.db" in memory.error
 
 
 async def test_dev_reads_config_file_and_help_has_its_defaults(tmp_path: Path) -> None:
@@ -403,4 +403,4 @@ async def test_invalid_settings_of_workers_are_reported_once(tmp_path: Path) -> 
 
     assert result.code == 1
     assert result.err.count("error: the coordinator cannot start") == 1
-    assert "workers (with journal): needs a PostgreSQL or MySQL journal" in sqlite.error
+    assert "workers above 1 requires a PostgreSQL or MySQL journal" in sqlite.error

@@ -413,7 +413,7 @@ async def test_tx_errors_have_exit_codes(harness: Harness) -> None:
     assert (unknown.code, usage.code, field.code, other.code) == (4, 2, 2, 1)
     assert "transaction nobody does not exist" in unknown.error
     assert "Missing option '--reason'" in usage.error
-    assert "'DONE' is no state; allowed: TRYING" in field.error
+    assert re.search(r"state: it must be one of TRYING.*, got 'DONE'", field.error)
     assert "is not a trypact coordinator" in other.error
 
 

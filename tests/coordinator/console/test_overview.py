@@ -57,7 +57,7 @@ async def test_overview_shows_the_lagging_cleaners_of_another_coordinator() -> N
 
         page = await overview_of(first.server.address)
 
-    assert "Pruning of the journal lags by 2 hours" in page
+    assert "Journal pruning lags by 2 hours" in page
     assert "Fence cleanup of inventory fails or has not completed for a day" in page
 
 

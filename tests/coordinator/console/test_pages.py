@@ -89,7 +89,7 @@ async def test_list_shows_views_pages_and_errors(harness: Harness, browser: Brow
     assert "Cancelled x25 test inventory refused: sold_out" in page
     assert page.endswith("Older When this page was loaded, 1 more matched.")
     assert "No transactions found" in await browser.open("/transactions?view=stuck")
-    assert "'red' is no state" in await browser.open("/transactions?q=state=red")
+    assert "CANCELLED, got 'red'" in await browser.open("/transactions?q=state=red")
 
 
 async def test_views_count_the_matches_of_the_search(harness: Harness, browser: Browser) -> None:

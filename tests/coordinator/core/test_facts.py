@@ -91,5 +91,5 @@ def test_ended_calls_are_limited() -> None:
         scenario.apply(CallEnded(f"call{number}"))
 
     scenario.apply(CallEnded("call0"))
-    with pytest.raises(LimitExceeded, match=f"at most {JOINED_CALLS_MAX}"):
+    with pytest.raises(LimitExceeded, match=f"limit of {JOINED_CALLS_MAX} joined"):
         scenario.apply(CallEnded("one-more"))

@@ -60,7 +60,7 @@ def test_two_runs_can_commit_with_the_most_calls() -> None:
     for run_id in ("first", "second"):
         assert scenario.apply(commit(run_id, *call_ids)).tx.decision is Decision.CONFIRM
     # The limit also holds after the decision.
-    with pytest.raises(LimitExceeded, match=f"at most {JOINED_CALLS_MAX}"):
+    with pytest.raises(LimitExceeded, match=f"limit of {JOINED_CALLS_MAX} joined"):
         scenario.apply(ended("one-more", "third"))
 
 

@@ -142,7 +142,7 @@ async def test_branch_is_not_added_when_its_begin_is_rejected(
     joined = {**RESERVE, "call_id": "c", "begin": {"name": "order"}}
 
     assert problem(other) == (422, "XID_CONFLICT")
-    assert unnamed.json()["detail"].startswith("begin.name: is missing")
+    assert unnamed.json()["detail"].startswith("begin.name is required")
     assert problem(await http.put("new/branches/c%2Fb", json=joined)) == (400, "INVALID_ARGUMENT")
     assert calls(harness) == []
 

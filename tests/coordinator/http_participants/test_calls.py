@@ -362,9 +362,9 @@ async def test_payload_that_is_not_json_is_rejected_before_any_call(
     )
 
     for each in wrong:
-        with pytest.raises(trypact.TrypactError, match="is not JSON"):
+        with pytest.raises(trypact.TrypactError, match="must be empty or one JSON value"):
             await client.execute("pay", [*USE, each], xid="x")
-    with pytest.raises(trypact.TrypactError, match="is not JSON"):
+    with pytest.raises(trypact.TrypactError, match="must be empty or one JSON value"):
         async with client.transaction("pay") as tx:
             await tx.try_("limits.use", payload)
 
@@ -382,7 +382,7 @@ async def test_payload_is_nested_no_deeper_than_a_participant_can_read(
         deepest = {"[": deepest, "empty": 0}
     too_deep = json.dumps([deepest]).encode()
 
-    with pytest.raises(trypact.TrypactError, match="nested too deeply"):
+    with pytest.raises(trypact.TrypactError, match="nested at most 64 levels deep"):
         await deployment.client.execute("pay", [trypact.tcc("limits.use", too_deep)])
 
     assert service.calls == []

@@ -221,12 +221,12 @@ async def test_registration_warns_of_a_url_that_nothing_serves(site: Deployment)
     [
         ({"url": "http://10.1.2.3/trypact"}, "has no TLS"),
         ({"url": "https://169.254.169.254/trypact"}, "is not permitted"),
-        ({"url": "https://ada:hunter2@limits/trypact"}, "has an unsupported form"),
-        ({"url": "https://limits?key=hunter2"}, "has an unsupported form"),
-        ({"url": "127.0.0.1:7001"}, "does not start with https://"),
-        ({"actions": []}, "actions: has 0"),
+        ({"url": "https://ada:hunter2@limits/trypact"}, "without a user, a password or a query"),
+        ({"url": "https://limits?key=hunter2"}, "without a user, a password or a query"),
+        ({"url": "127.0.0.1:7001"}, "must start with https://"),
+        ({"actions": []}, "actions must have 1 to 256 items, got 0"),
         ({"actions": [{"verb": "use", "kinds": ["xa"]}]}, "actions[0].kinds[0]"),
-        ({"journal_position": "%"}, "journal_position: is invalid"),
+        ({"journal_position": "%"}, "journal_position must be copied unchanged"),
     ],
 )
 async def test_registration_is_rejected_when_it_is_invalid(

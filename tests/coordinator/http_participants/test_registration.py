@@ -104,13 +104,13 @@ async def test_invalid_registration_is_rejected_without_showing_its_secrets(tmp_
     errors = {
         "https://ann:hunter2@limits.example/": "without a user, a password or a query",
         "https://limits.example/?code=hunter2": "without a user, a password or a query",
-        "ann:hunter2@limits.example:443": "does not start with https://",
-        "https://2852039166/": "unsupported form",
+        "ann:hunter2@limits.example:443": "must start with https://",
+        "https://2852039166/": "must be https://HOST",
         "https://169.254.169.254/": "--participant-endpoints",
         "https://[::ffff:169.254.169.254]/": "--participant-endpoints",
         "http://limits:8080/": "--insecure",
         "http://10.0.0.1/": "--insecure",
-        f"https://10.0.0.1/ --secret-file {tmp_path}/weak": "is not a signing secret",
+        f"https://10.0.0.1/ --secret-file {tmp_path}/weak": "secret must be whsec_ followed by",
         "https://10.0.0.1/ --action pay": "is not VERB:KIND",
         "https://10.0.0.1/ --topic use:order.paid": "does not serve messages",
         "https://10.0.0.1/ --call-timeout pay:1s": "the verbs are use",
@@ -241,11 +241,15 @@ async def test_settings_file_registers_once_and_rotates_a_changed_secret(
 @pytest.mark.parametrize(
     ("url", "secret", "error"),
     [
-        ("https://10.0.0.1/", "", "needs either secret-file or secret-variable"),
+        ("https://10.0.0.1/", "", "set either secret-file or secret-variable"),
         ("https://10.0.0.1/", 'secret = "hunter2"', "unknown field `secret`"),
         ("https://10.0.0.1/", 'secret-file = "hunter2"', "cannot be read"),
         ("https://10.0.0.1/", 'secret-variable = "hunter2"', "not set"),
-        ("https://a:hunter2@10.0.0.1/", 'secret-variable = "LIMITS_SECRET"', "unsupported form"),
+        (
+            "https://a:hunter2@10.0.0.1/",
+            'secret-variable = "LIMITS_SECRET"',
+            "must be https://HOST",
+        ),
     ],
 )
 async def test_coordinator_does_not_start_with_an_invalid_participant(

@@ -291,7 +291,7 @@ async def test_copy_requires_empty_target_and_no_coordinator(
             with pytest.raises(JournalLocked, match="the coordinator"):
                 await copy(url, target, "test")
     await seed(target)
-    with pytest.raises(InvalidArgument, match=r"TO: .* is not empty; allowed: an empty database"):
+    with pytest.raises(InvalidArgument, match=r"TO must be an empty database, but .* is not empty"):
         await copy(url, target, "test")
     # The journal is still usable, and not marked as a copy.
     assert (await content(url))[0].transactions

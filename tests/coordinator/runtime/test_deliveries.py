@@ -93,7 +93,7 @@ async def test_try_branch_as_delivery_is_rejected(
     shop: ScriptedCoordinator,
 ) -> None:
     spec = spec_of("x", interactive=True)
-    with pytest.raises(InvalidArgument, match=r"deliveries\[0\]\.kind: is tcc"):
+    with pytest.raises(InvalidArgument, match=r"deliveries\[0\]\.kind must be .*, got tcc"):
         await shop.coordinator.initiators.try_branch("x", spec, STOCK, (COUPON,))
     with pytest.raises(UnknownTransaction):
         await shop.coordinator.initiators.get("x")
@@ -107,7 +107,7 @@ async def test_topic_subscribers_count_towards_branch_limit(shop: ScriptedCoordi
         await registry.register(
             Instance(f"points{number}", "1", f"points:{number}", actions, 0, topics=topics)
         )
-    with pytest.raises(LimitExceeded, match="branches: would be 257; allowed: at most 256"):
+    with pytest.raises(LimitExceeded, match="branches must have at most 256 items, got 257"):
         await shop.coordinator.initiators.execute(spec_of("x"), (STOCK, paid), WaitUntil.DECIDED)
     with pytest.raises(UnknownTransaction):
         await shop.coordinator.initiators.get("x")

@@ -432,8 +432,8 @@ async def test_subscription_is_durable_until_next_registration() -> None:
             "maps 'order.paid' to 'reserve', which does not serve messages",
         ),
         ((("order.paid", "note"), ("order.paid", "note")), "contains 'order.paid' twice"),
-        ((("Order Paid", "note"),), "'Order Paid' is not a topic"),
-        (tuple((f"t{n}", "note") for n in range(257)), "has 257; allowed: at most 256"),
+        ((("Order Paid", "note"),), "lower-case words and dots, .* got 'Order Paid'"),
+        (tuple((f"t{n}", "note") for n in range(257)), "at most 256 items, got 257"),
     ],
 )
 async def test_invalid_subscription_is_rejected(
@@ -472,7 +472,7 @@ async def test_registry_rejects_call_timeout_outside_limits(
     actions = (("ask", (Kind.TCC,)), ("pay", (Kind.TCC,)))
     instance = Instance("bank", "one", "127.0.0.1:1", actions, 0)
 
-    with pytest.raises(InvalidArgument, match=r"actions\[1\]\.call_timeout_ms.*100 to 3600000"):
+    with pytest.raises(InvalidArgument, match=r"actions\[1\]\.call_timeout_ms.*100 and 3600000"):
         await fixture.registry.register(replace(instance, call_timeouts_ms=(("pay", timeout_ms),)))
 
 

@@ -424,7 +424,7 @@ def test_explain_describes_xid_cancelled_before_start() -> None:
         Transaction order-18 was cancelled 3 seconds ago, before any request started it. A late
             request to start it is rejected.
 
-        What to do: No action is needed. If the request was repeated with its key, a later attempt
+        What to do: No action is needed. If the request was retried with its key, a later attempt
             such as order-18~2 may have succeeded.
     """)
 

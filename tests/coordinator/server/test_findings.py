@@ -69,7 +69,7 @@ CASES = {
     "warning: Reservations of stock are orphaned": Facts(
         participants=[replace(STOCK, orphaned_xids=("x",))]
     ),
-    "warning: Pruning of the journal lags": Facts(
+    "warning: Journal pruning lags": Facts(
         [Coordinator(name="a", release="1", pruning_lag_ms=PRUNING_LAG_MS_MAX + 1)]
     ),
     "warning: Fence cleanup of stock fails": Facts(

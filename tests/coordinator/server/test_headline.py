@@ -33,7 +33,7 @@ def test_headline_of_undecided_transaction_names_the_outstanding_call() -> None:
 
 def test_headline_of_interactive_transaction_names_the_initiator() -> None:
     scenario = Scenario(STOCK, interactive=True).confirmed_tries()
-    assert headline_of(scenario) == "Waits for its initiator to commit or roll back"
+    assert headline_of(scenario) == "Waiting for its initiator to commit or roll back"
 
     scenario.apply(PauseCommand(actor="ada", reason="audit"))
     assert headline_of(scenario) == "An operator paused it"

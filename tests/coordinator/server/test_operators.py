@@ -99,7 +99,7 @@ async def test_invalid_filter_is_rejected_by_field(harness: Harness) -> None:
         await list_xids(harness, "colour=red")
 
     assert errors[0].fields == ["filter"]
-    assert "no key 'colour'" in errors[0].message
+    assert "unknown key 'colour'" in errors[0].message
 
 
 # ---------------------------------------------------------------- operator commands
@@ -282,7 +282,7 @@ async def test_invalid_registration_is_rejected_by_field(
         await harness.registry.Register(registration(**fields))
 
     assert raised.value.code().name == "INVALID_ARGUMENT"  # type: ignore[attr-defined]
-    assert raised.value.details().startswith(f"{field}: ")  # type: ignore[attr-defined]
+    assert raised.value.details().startswith(f"{field} ")  # type: ignore[attr-defined]
     assert len((await participants(harness)).participants) == 1
 
 

@@ -40,22 +40,38 @@ def test_flag_overrides_environment_and_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("flags", "environment", "message"),
     [
-        ({"call_timeout_ms": "5"}, {}, "call-timeout (--call-timeout): '5' is not a duration"),
-        ({"call_timeout_ms": "0s"}, {}, "call-timeout (--call-timeout): must be at least 1ms"),
+        ({"call_timeout_ms": "5"}, {}, "call-timeout (--call-timeout) is invalid: '5' is not a"),
+        ({"call_timeout_ms": "0s"}, {}, "call-timeout (--call-timeout) must be at least 1ms"),
         (
             {},
             {"TRYPACT_STUCK_RETRY_INTERVAL": "soon"},
-            "stuck-retry-interval (TRYPACT_STUCK_RETRY_INTERVAL): 'soon' is not",
+            "stuck-retry-interval (TRYPACT_STUCK_RETRY_INTERVAL) is invalid: 'soon' is not",
         ),
-        ({}, {"TRYPACT_INSECURE": "maybe"}, "insecure (TRYPACT_INSECURE): 'maybe' is neither"),
+        (
+            {},
+            {"TRYPACT_INSECURE": "maybe"},
+            "insecure (TRYPACT_INSECURE) must be true or false, got 'maybe'",
+        ),
         ({"attempts_until_stuck": "many"}, {}, "attempts-until-stuck (--attempts-until-stuck)"),
-        ({"notice_attempts": "0"}, {}, "notice-attempts (--notice-attempts): '0' is not a number"),
-        ({"log_level": "loud"}, {}, "log-level (--log-level): 'loud' is not one of debug"),
-        ({"advertise": "app1"}, {}, "advertise (--advertise): 'app1' is not HOST:PORT"),
-        ({"advertise": "0.0.0.0:7000"}, {}, "is not an address to which others can connect"),
+        (
+            {"notice_attempts": "0"},
+            {},
+            "notice-attempts (--notice-attempts) must be between 1 and 1000000, got '0'",
+        ),
+        (
+            {"log_level": "loud"},
+            {},
+            "log-level (--log-level) must be one of debug, info, warning, error, got 'loud'",
+        ),
+        ({"advertise": "app1"}, {}, "advertise (--advertise) must be HOST:PORT, got 'app1'"),
+        ({"advertise": "0.0.0.0:7000"}, {}, "must be an address that other hosts can connect to"),
         ({"heartbeat_timeout_ms": "1s"}, {}, "must exceed heartbeat-interval"),
         ({"backoff_base_ms": "1m", "backoff_cap_ms": "1s"}, {}, "must not exceed backoff-cap"),
-        ({"fence_retention_ms": "97d"}, {}, "outcome-retention): must be less than their sum"),
+        (
+            {"fence_retention_ms": "97d"},
+            {},
+            "fence-retention must be less than the sum of retention",
+        ),
     ],
 )
 def test_invalid_value_error_names_setting_and_source(
@@ -71,8 +87,8 @@ def test_invalid_value_error_names_setting_and_source(
     ("text", "message"),
     [
         ("colour = 1", "colour ("),
-        ("call-timeout = 5", "5 has no unit; write it as a string"),
-        ("listen = true", "True is not a non-empty string"),
+        ("call-timeout = 5", "must be a string with a unit, such as '5s', got 5"),
+        ("listen = true", "must be a non-empty string, got True"),
         ("= =", "is not valid TOML"),
     ],
 )

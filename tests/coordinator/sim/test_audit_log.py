@@ -41,7 +41,7 @@ class Log(AuditLog):
     async def refused(self, entry: AuditEntry) -> None:
         with contextlib.suppress(InvalidArgument):
             async with self.command(entry):
-                raise InvalidArgument("reason", "is missing")
+                raise InvalidArgument("reason", "is required")
 
     async def no_effect(self, entry: AuditEntry) -> None:
         with contextlib.suppress(NothingToChange):

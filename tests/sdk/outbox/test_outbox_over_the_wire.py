@@ -154,7 +154,7 @@ async def test_relay_starts_transactions_that_were_committed_with_business_rows(
 
 
 def test_transaction_message_rejects_invalid_arguments() -> None:
-    with pytest.raises(trypact.errors.LimitExceeded, match="xid: is 65 bytes long"):
+    with pytest.raises(trypact.errors.LimitExceeded, match="xid must be at most 64 bytes, got 65"):
         transaction_message("order", [], xid="x" * 65)
     half = trypact.message("stock.note", b"x" * 130_000)
     with pytest.raises(trypact.errors.LimitExceeded, match="at most 262144"):

@@ -32,13 +32,13 @@ def _action_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def reason_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options `--reason` and `--actor` to a command."""
     reason = click.option(
-        "--reason", required=True, metavar="TEXT", help="Reason, for the timeline."
+        "--reason", required=True, metavar="TEXT", help="Reason to record in the timeline."
     )
     actor = click.option(
         "--actor",
         default=user_name,
         metavar="NAME",
-        help="Your name, for the timeline. [default $USER]",
+        help="Your name, as recorded in the timeline. [default $USER]",
     )
     return reason(actor(command))
 
@@ -127,8 +127,8 @@ def skip_branch(
 
     Possible only after the decision, and cannot be undone. The participant closes the branch's
     fence row without running the handler. The command reports whether the operation had already
-    taken effect, so correct the data by hand only afterwards. It can be repeated, for example to
-    close the row after --journal-only.
+    taken effect, so correct the data by hand only afterwards. It is safe to rerun, for example
+    to close the row after --journal-only.
     """
     request = admin_pb2.SkipBranchRequest(
         xid=xid, branch_id=branch_id, reason=reason, actor=actor, journal_only=journal_only
@@ -187,7 +187,7 @@ def raise_combined(errors: Sequence[CommandError], total: int, verb: str) -> Non
     raise CommandError(
         f"{len(errors)} of {total} transactions could not be {verb}",
         "see the errors above",
-        "Fix them and repeat the command for these transactions.",
+        "Fix them and rerun the command for these transactions.",
         PARTLY_DONE if len(errors) < total else exit_code,
     )
 
@@ -197,7 +197,7 @@ COMMANDS: tuple[click.Command, ...] = (
         "retry",
         admin_pb2.RetryTransactionRequest,
         _retried,
-        "Retry failing calls immediately instead of after their back-off.",
+        "Retry failing calls immediately instead of after their backoff.",
     ),
     _simple(
         "pause",

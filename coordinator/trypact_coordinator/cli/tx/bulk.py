@@ -33,13 +33,17 @@ _PIPE_INTERVAL_S = 5.0
 @click.command()
 @click.argument("name", metavar="COMMAND", type=click.Choice(_NAMES))
 @click.argument("xids", metavar="[XID]...", nargs=-1)
-@click.option("--cause", metavar="ID", help="All that are stuck with this cause; see `tx causes`.")
-@click.option("--filter", "filter_", metavar="FILTER", help="All that match, as for `tx list`.")
+@click.option(
+    "--cause", metavar="ID", help="Select transactions stuck with this cause; see `tx causes`."
+)
+@click.option(
+    "--filter", "filter_", metavar="FILTER", help="Select matching transactions, as in `tx list`."
+)
 @click.option(
     "--rate",
     type=click.IntRange(1, BULK_RATE_MAX),
     default=BULK_RATE_DEFAULT,
-    help=f"Transactions per second, at most. [default {BULK_RATE_DEFAULT}]",
+    help=f"Maximum transactions per second. [default {BULK_RATE_DEFAULT}]",
 )
 @click.option("--yes", is_flag=True, help="Continue after the preview without a prompt.")
 @journal_only_option
@@ -59,7 +63,7 @@ def bulk(
     """
     terms = [term for term in (filter_, cause and f"cause={quoted(cause)}") if term]
     if bool(xids) == bool(terms):
-        fix = "Give either xids, or --cause or --filter."
+        fix = "Pass either xids, or --cause or --filter."
         raise CommandError(_NOTHING_CHANGED, "the selection is missing or ambiguous", fix, USAGE)
     if options["journal_only"] and name != "skip-branch":
         raise click.UsageError("--journal-only applies only to skip-branch")
@@ -173,11 +177,11 @@ def _raise_if_incomplete(run: Run, server: str) -> None:
         raise CommandError(
             f"{run.stuck} of {total} transactions are still stuck",
             "the retry has not removed their cause",
-            "`trypact tx causes` shows the errors. Repair the participant, and retry again.",
+            "`trypact tx causes` shows the errors. Fix the participant, and retry again.",
             PARTLY_DONE if run.succeeded else FAILED,
         )
     if run.rejected:
-        fix = "Repeat the command for a new preview."
+        fix = "Rerun the command for a new preview."
         if run.plan.kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH:
             fix += " If a participant is gone or has no fence, add --journal-only."
         raise CommandError(

@@ -61,9 +61,9 @@ _OPERATIONS = {"TRYING": "Try", "CONFIRMING": "Confirm", "CANCELLING": "Cancel"}
 
 @click.group(cls=CommandGroup)
 def tx() -> None:
-    """List, inspect and operate transactions.
+    """List, inspect and manage transactions.
 
-    With `-` as XID, a command reads xids from stdin, one on each line.
+    With `-` as XID, a command reads xids from stdin, one per line.
     """
 
 
@@ -91,15 +91,26 @@ for _command in (*COMMANDS, bulk):
     help="Stuck: a call was refused or keeps failing, or a fence disagrees.",
 )
 @click.option("--cause", metavar="ID", help="Stuck with this cause; see `tx causes`.")
-@click.option("--paused", is_flag=True, help="Paused by an operator, or after lost history.")
+@click.option(
+    "--paused", is_flag=True, help="Paused by an operator, or after the journal lost history."
+)
 @click.option("--open", is_flag=True, help="Open: neither closed nor scheduled.")
 @click.option("--scheduled", is_flag=True, help="Scheduled: only delayed deliveries are left.")
-@click.option("--since", type=duration_ms, metavar="DURATION", help="Started within, such as 1h.")
+@click.option(
+    "--since", type=duration_ms, metavar="DURATION", help="Started within this period, such as 1h."
+)
 @click.option(
     "--older-than", type=duration_ms, metavar="DURATION", help="Started longer ago than this."
 )
-@click.option("--filter", "filter_", metavar="FILTER", help="Such as: state=TRYING AND stuck=true.")
-@click.option("--limit", type=click.IntRange(1), default=50, help="Maximum number. [default 50]")
+@click.option(
+    "--filter",
+    "filter_",
+    metavar="FILTER",
+    help="Filter expression, such as: state=TRYING AND stuck=true.",
+)
+@click.option(
+    "--limit", type=click.IntRange(1), default=50, help="Maximum number of rows. [default 50]"
+)
 @click.option("--oldest-first", is_flag=True, help="Print the same transactions in reverse order.")
 @output_option
 @remote_options
@@ -125,7 +136,7 @@ def _filter(
         if not key or not equals:
             raise CommandError(
                 "the transactions could not be listed",
-                f"--label: {label!r} has no value",
+                f"--label must have a key and a value, got {label!r}",
                 "Write --label KEY=VALUE.",
                 USAGE,
             )
@@ -163,7 +174,7 @@ def _print_summaries(output: Format, rows: list[Any], now: int) -> None:
 @click.option(
     "--limit",
     type=click.IntRange(1),
-    help=f"Maximum number. [default {_TABLE_ROWS} in a table, otherwise all]",
+    help=f"Maximum number of rows. [default {_TABLE_ROWS} in a table, otherwise all]",
 )
 @output_option
 @remote_options
@@ -250,7 +261,7 @@ def _urgency(row: Any) -> tuple[bool, bool, int]:
     "--limit",
     type=click.IntRange(1, PAGE_SIZE_MAX),
     default=50,
-    help="Maximum number. [default 50]",
+    help="Maximum number of rows. [default 50]",
 )
 @output_option
 @remote_options
@@ -258,7 +269,7 @@ def causes(output: Format, server: str, timeout: int, limit: int) -> None:
     """Count all stuck transactions by the call that fails and its error.
 
     The advice `wait` means only that a retry may still succeed. `trypact tx explain XID` recommends
-    a repair, and `-o wide` shows xids. `trypact tx bulk` takes the id of a cause as --cause.
+    a fix, and `-o wide` shows xids. Pass a cause's id to `trypact tx bulk --cause`.
     """
     request = admin_pb2.ListCausesRequest(page_size=limit)
     found = call_once(server, timeout, request, "the causes could not be listed")
@@ -292,7 +303,7 @@ def _failing_call(cause: admin_pb2.Cause) -> str:
 @click.option(
     "--payloads",
     is_flag=True,
-    help="Include payloads, results and the messages of exceptions. The audit log records it.",
+    help="Include payloads, results and exception messages. The audit log records it.",
 )
 @output_option
 @remote_options
@@ -364,7 +375,7 @@ def _show_each(
 def watch(xid: str, every: int, server: str, timeout: int) -> None:
     """Print new timeline entries of a transaction until it is closed.
 
-    After the first response, it waits for a coordinator that cannot be reached.
+    After the first response, it keeps retrying if the coordinator becomes unreachable.
     """
     request = admin_pb2.ShowTransactionRequest(xid=xid)
     never, last = Event(), None

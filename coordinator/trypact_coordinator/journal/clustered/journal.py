@@ -157,7 +157,7 @@ class ClusteredJournal(SqlJournal):
         except RowLocked:
             raise
         except JournalUnavailable as error:
-            log.warning("journal write interrupted; repeating it", error=str(error))
+            log.warning("journal write interrupted; retrying it", error=str(error))
         await self._reconnect_if_lost()
         return await write()
 

@@ -49,7 +49,7 @@ async def locked(database: Database, name: str) -> AsyncIterator[None]:
     if is_lost:
         raise JournalLocked(
             f"another process has used the journal {database.location} while this command could "
-            "not renew its lock. Stop that process, and repeat the command. The target of a copy "
+            "not renew its lock. Stop that process, and rerun the command. The target of a copy "
             "is invalid, and must be emptied first."
         )
 

@@ -180,8 +180,11 @@ class Tokens:
         async with self._changing:
             await self._load()
             if self._valid(name):
-                why = f"{name!r} has a token"
-                raise InvalidArgument("name", why, "another name, or `trypact token rotate`")
+                raise InvalidArgument(
+                    "name",
+                    f"{name!r} already has a token; choose another name, or run `trypact token "
+                    "rotate`",
+                )
             expires_at = self._end_of(lifetime_ms)
             return await self._create(name, tuple(scopes), created_by, expires_at, secret, audit)
 
@@ -192,8 +195,11 @@ class Tokens:
             if self.are_required:
                 return
             if self._valid(ADMIN):
-                why = f"{ADMIN!r} has a token without this scope"
-                raise InvalidArgument("name", why, f"`trypact token revoke {ADMIN}` first")
+                raise InvalidArgument(
+                    "name",
+                    f"{ADMIN!r} already has a token without this scope; run `trypact token revoke "
+                    f"{ADMIN}` first",
+                )
             self._check_secret(secret)
             now = self._clock.now()
             token = Token(_FIRST_ADMIN_ID, ADMIN, (ADMIN,), _hash(secret), now, audit.actor)
@@ -275,7 +281,11 @@ class Tokens:
         audit: AuditEntry | None,
     ) -> tuple[Token, str]:
         if sum(map(self.is_valid, self._by_hash.values())) >= limits.TOKENS_MAX:
-            raise LimitExceeded("tokens", "exceed the limit", f"at most {limits.TOKENS_MAX}")
+            raise LimitExceeded(
+                "tokens",
+                f"are limited to {limits.TOKENS_MAX}; revoke unused ones with `trypact token "
+                "revoke`",
+            )
         id_ = secrets.token_hex(4)
         if secret:
             self._check_secret(secret)
@@ -299,8 +309,11 @@ class Tokens:
     def _check_secret(self, secret: str) -> None:
         check_id("secret", secret, limits.TOKEN_BYTES_MAX)
         if len(secret) < limits.TOKEN_BYTES_MIN or _hash(secret) in self._by_hash:
-            allowed = f"at least {limits.TOKEN_BYTES_MIN} random characters"
-            raise InvalidArgument("secret", "is too short or was used before", allowed)
+            raise InvalidArgument(
+                "secret",
+                f"must have at least {limits.TOKEN_BYTES_MIN} random characters, and must not have "
+                "been used before",
+            )
 
     def _end_of(self, lifetime_ms: int) -> int:
         return self._clock.now() + lifetime_ms * MILLISECOND if lifetime_ms else 0
@@ -360,11 +373,15 @@ def _updated_scopes(
 ) -> tuple[str, ...]:
     for scope in remove:
         if scope not in scopes:
-            why = f"{scope!r} is no scope of this token"
-            raise InvalidArgument("remove_scopes", why, ", ".join(scopes))
+            raise InvalidArgument(
+                "remove_scopes",
+                f"must name scopes of this token ({', '.join(scopes)}), got {scope!r}",
+            )
         if scope == ADMIN:
             # After a restart without an admin token, callers would need no token.
-            raise InvalidArgument("remove_scopes", "has admin", "`trypact token revoke` instead")
+            raise InvalidArgument(
+                "remove_scopes", "must not contain admin; run `trypact token revoke` instead"
+            )
     updated = tuple(dict.fromkeys([*(scope for scope in scopes if scope not in remove), *add]))
     check_scopes(updated)
     return updated

@@ -212,9 +212,11 @@ class Initiators:
         because the participant cannot process the call. Raises Overloaded only for a new branch.
         """
         if spec is not None and spec.xid != xid:
-            raise InvalidArgument("begin.xid", f"is {spec.xid!r}, but xid is {xid!r}")
+            raise InvalidArgument("begin.xid", f"must equal the xid {xid!r}, got {spec.xid!r}")
         if branch.is_delivery:
-            raise InvalidArgument("branch.kind", "has no Try", "tcc or saga; commit takes others")
+            raise InvalidArgument(
+                "branch.kind", "must be tcc or saga; add messages and notices with the commit"
+            )
         if call is not None:
             _check_joining(call, spec, branch, deliveries)
         if spec is None:
@@ -387,7 +389,7 @@ class Initiators:
         A status that the caller may not read is WITHHELD, so that it still gets the others.
         """
         if len(xids) > PAGE_SIZE_MAX:
-            raise LimitExceeded("xids", f"has {len(xids)}", f"at most {PAGE_SIZE_MAX}")
+            raise LimitExceeded("xids", f"must have at most {PAGE_SIZE_MAX} items, got {len(xids)}")
         for xid in xids:
             check_xid(xid)
         unknown, withheld = DecisionStatus(Decision.UNKNOWN), DecisionStatus(Decision.WITHHELD)
@@ -422,7 +424,7 @@ class Initiators:
             raise UnknownBranch(f"transaction {xid} has no branch {branch_id!r}")
         rights.require_participant(branch.spec.participant)
         if branch.spec.is_local_commit:
-            raise InvalidArgument("branch_id", "is a local commit, which is never pending")
+            raise InvalidArgument("branch_id", "names a local commit, which is never pending")
         is_outstanding = OUTSTANDING_OPERATION.get(branch.state) is operation
         tx = await self._driver.request(xid, Reported(branch_id, operation, answer))
         return tx.decision, is_outstanding
@@ -459,8 +461,9 @@ def _check_joining(
     call: JoinedCall, spec: Spec | None, branch: BranchSpec, deliveries: tuple[BranchSpec, ...]
 ) -> None:
     if spec is not None or deliveries:
-        raise InvalidArgument("call_id", "is set together with a begin or deliveries")
+        raise InvalidArgument("call_id", "cannot be combined with begin or deliveries")
     for field, ids in (("id", (branch.id,)), ("after", branch.after)):
         if not all(map(call.contains, ids)):
-            allowed = f"ids that begin with {call.id}/"
-            raise InvalidArgument(f"branch.{field}", "is outside of the call", allowed)
+            raise InvalidArgument(
+                f"branch.{field}", f"is outside of the call; use ids that begin with {call.id}/"
+            )

@@ -27,7 +27,6 @@ class Operators:
     """Passes commands to the driver, and searches to the journal.
 
     Args:
-        journal: is searched.
         driver: runs the transactions.
         dispatcher: has the queues of the participants.
         initiators: reads a transaction that a command has not changed.
@@ -57,8 +56,7 @@ class Operators:
             async with self._audit.command(command.audit):
                 check_xid(xid)
                 if not command.reason.strip():
-                    remedy = "why you do this, for the timeline"
-                    raise InvalidArgument("reason", "is missing", remedy)
+                    raise InvalidArgument("reason", "is required; it is recorded in the timeline")
                 check_size("reason", command.reason, REASON_BYTES_MAX)
                 check_size("actor", command.actor, ACTOR_BYTES_MAX)
                 if isinstance(command, DecideCommand):
@@ -71,7 +69,9 @@ class Operators:
     async def find(self, query: Query, cursor: str, limit: int) -> Page:
         """Search the journal; transactions in memory are returned in their current state."""
         if not 1 <= limit <= PAGE_SIZE_MAX:
-            raise InvalidArgument("page_size", f"is {limit}", f"1 to {PAGE_SIZE_MAX}")
+            raise InvalidArgument(
+                "page_size", f"must be between 1 and {PAGE_SIZE_MAX}, got {limit}"
+            )
         page = await self._journal.find(query, cursor, limit)
         current = tuple(self._driver.peek(tx.xid) or tx for tx in page.transactions)
         return Page(current, page.next_cursor)

@@ -46,7 +46,7 @@ class Registration:
 
     Args:
         journal: has the open transactions.
-        writer: is flushed before the search for them.
+        writer: the journal writer, which is flushed before the search for them.
         transport: checks and pings endpoints.
         registry: has the participants.
         membership: shows when the other coordinators have loaded a change.
@@ -109,7 +109,7 @@ class Registration:
         """Register the fixed URL of a participant; see `Registry.register_url`."""
         async with self._audit.command(audit):
             if not instance.is_http:
-                raise InvalidArgument("url", "does not start with https:// or http://")
+                raise InvalidArgument("url", "must start with https:// or http://")
             await self._transport.check_endpoint(instance.endpoint)
             # Only now, because an invalid URL may contain a password.
             audit = replace(audit, detail=instance.endpoint)

@@ -70,7 +70,7 @@ class Membership:
 
     Args:
         cluster: has the leases and the shards; None if this coordinator is the only member.
-        lease: is extended by each heartbeat.
+        lease: the lease that each heartbeat extends.
         health: returns what each heartbeat saves for the other coordinators.
         takes_shards: whether this coordinator should drive further transactions.
         on_renewed: called after each heartbeat, with all members.

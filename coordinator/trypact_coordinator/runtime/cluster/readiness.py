@@ -224,5 +224,5 @@ class Readiness:
     def _error(self) -> CoordinatorError:
         return (JournalUnavailable if self.lacks_journal else NotReady)(
             f"This coordinator {self.problem or 'was not ready'}. The request may have been "
-            "applied. Repeat it, at another coordinator if there is one."
+            "applied. Retry it, at another coordinator if there is one."
         )

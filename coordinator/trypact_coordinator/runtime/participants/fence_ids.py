@@ -219,7 +219,9 @@ class FenceIds:
         Raises InvalidArgument, UnknownParticipant or JournalError.
         """
         if not FENCE_ID.fullmatch(fence_id):
-            raise InvalidArgument("fence_id", "is invalid", "32 hex digits, as in the error")
+            raise InvalidArgument(
+                "fence_id", "must be 32 hex digits; copy it from the error of the calls"
+            )
         async with self._turn:
             participant, _, database = name.partition("/")
             await self._load(participant)

@@ -304,9 +304,8 @@ class Registry:
         if known is None and len(self._participants) >= limits.PARTICIPANTS_MAX:
             raise LimitExceeded(
                 "participant",
-                "exceeds the limit",
-                f"at most {limits.PARTICIPANTS_MAX}; remove unused ones with `trypact participant "
-                "remove`",
+                f"exceeds the limit of {limits.PARTICIPANTS_MAX} participants; remove unused ones "
+                "with `trypact participant remove`",
             )
         if (
             known is not None
@@ -348,8 +347,11 @@ class Registry:
                 row = with_secret(instance, secret, valid, self._clock.now(), SECRET_OVERLAP_MS)
                 if keeps_headers and valid and valid.headers:
                     if valid.endpoint != row.endpoint:
-                        why = "are secret, and are not passed on to another URL"
-                        raise InvalidArgument("headers", why, '--header again, or --header ""')
+                        raise InvalidArgument(
+                            "headers",
+                            "are secret, and are not passed on to another URL; pass --header "
+                            'again, or remove them with --header ""',
+                        )
                     row = replace(row, header_lines=valid.header_lines)
                 if valid and valid == replace(
                     row, renewed_at=valid.renewed_at, registered_at=valid.registered_at
@@ -384,8 +386,11 @@ class Registry:
                         f"no participant {name!r} is registered with a fixed URL and a valid token"
                     )
                 if valid.credential.name == SETTINGS_FILE:
-                    why = f"the next start would restore the secret of {name!r}"
-                    raise InvalidArgument("participant", why, "a new secret in the settings file")
+                    raise InvalidArgument(
+                        "participant",
+                        f"{name!r} is declared in the settings file, so a restart would restore "
+                        "its secret; change the secret in the settings file instead",
+                    )
                 row = with_secret(valid, secret or generated, valid, self._clock.now(), overlap_ms)
                 if await self._objects.compare_and_set(valid, row, audit):
                     self._put(row, registers=False)
@@ -707,8 +712,11 @@ class Registry:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
             processes = [each for each in participant.instances.values() if not each.is_fixed_url]
             if not processes:
-                why = f"{name!r} has a signing secret instead of a call key"
-                raise InvalidArgument("participant", why, "`trypact participant rotate-secret`")
+                raise InvalidArgument(
+                    "participant",
+                    f"{name!r} has a signing secret instead of a call key; run `trypact "
+                    "participant rotate-secret`",
+                )
             keys = {each.credential: new_call_key() for each in processes}
             for instance in processes:
                 key, now = keys[instance.credential], self._clock.now()
@@ -889,7 +897,9 @@ class Registry:
             if each not in expected and each is not latest.get(each.credential)
         ]
         if not unused:
-            raise LimitExceeded("instance", "exceeds the limit", f"at most {limits.INSTANCES_MAX}")
+            raise LimitExceeded(
+                "instance", f"exceeds the limit of {limits.INSTANCES_MAX} instances per participant"
+            )
         oldest = min(
             unused,
             key=lambda i: (i.credential.name != credential.name, not i.draining, i.renewed_at),

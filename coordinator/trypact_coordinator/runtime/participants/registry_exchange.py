@@ -48,7 +48,7 @@ class RegistryExchange:
     Args:
         journal: has the changes of the other coordinators.
         registry: saves its heartbeats, and loads the registrations.
-        tokens: are loaded after the registrations.
+        tokens: the tokens, which are loaded after the registrations.
         clock: the journal's time.
         settings: the intervals.
         on_exchanged: called after each successful exchange.

@@ -50,25 +50,25 @@ def check_registration(instance: Instance) -> None:
     _check_tls(instance)
     if not 1 <= len(instance.actions) <= limits.ACTIONS_MAX:
         raise InvalidArgument(
-            "actions", f"has {len(instance.actions)}", f"1 to {limits.ACTIONS_MAX}"
+            "actions", f"must have 1 to {limits.ACTIONS_MAX} items, got {len(instance.actions)}"
         )
     verbs = [verb for verb, _ in instance.actions]
     if len(set(verbs)) != len(verbs):
-        raise InvalidArgument("actions", "contains a verb twice")
+        raise InvalidArgument("actions", "must not contain a verb twice")
     for index, (verb, kinds) in enumerate(instance.actions):
         check_size(f"actions[{index}].verb", verb, limits.ACTION_HALF_BYTES_MAX)
         if not verb.isidentifier() or not verb.isascii() or verb != verb.lower():
             raise InvalidArgument(
-                f"actions[{index}].verb", f"{verb!r} is not a lower-case identifier"
+                f"actions[{index}].verb", f"must be a lower-case identifier, got {verb!r}"
             )
         if not kinds:
-            raise InvalidArgument(f"actions[{index}].kinds", "is empty", "at least one kind")
+            raise InvalidArgument(f"actions[{index}].kinds", "must have at least one kind")
     for verb, timeout_ms in instance.call_timeouts_ms:
         if not limits.CALL_TIMEOUT_MS_MIN <= timeout_ms <= limits.CALL_TIMEOUT_MS_MAX:
             raise InvalidArgument(
                 f"actions[{verbs.index(verb)}].call_timeout_ms",
-                f"is {timeout_ms}",
-                f"{limits.CALL_TIMEOUT_MS_MIN} to {limits.CALL_TIMEOUT_MS_MAX}",
+                f"must be between {limits.CALL_TIMEOUT_MS_MIN} and {limits.CALL_TIMEOUT_MS_MAX}, "
+                f"got {timeout_ms}",
             )
     _check_topics(instance)
 
@@ -77,14 +77,15 @@ def _check_tls(instance: Instance) -> None:
     if not instance.certificate and not instance.server_name:
         return
     if not instance.endpoint.startswith(TLS_PREFIX):
-        why = "has no TLS, but `certificate` or `server_name` is set"
-        raise InvalidArgument("endpoint", why, f"the prefix `{TLS_PREFIX}`")
+        raise InvalidArgument(
+            "endpoint", f"must start with `{TLS_PREFIX}` when `certificate` or `server_name` is set"
+        )
     if not _SERVER_NAME.fullmatch(instance.server_name):
-        raise InvalidArgument("server_name", "is invalid", "a host name of the certificate")
+        raise InvalidArgument("server_name", "must be a host name of the certificate")
     check_size("certificate", instance.certificate, limits.CERTIFICATE_BYTES_MAX)
     # Invalid text would hide the certificates of the other instances at the same address.
     if instance.certificate and not _is_certificate(instance.certificate):
-        raise InvalidArgument("certificate", "is invalid", "one certificate in PEM, without a key")
+        raise InvalidArgument("certificate", "must be one certificate in PEM format, without a key")
 
 
 def _is_certificate(text: str) -> bool:
@@ -106,15 +107,19 @@ def _check_secrets(instance: Instance) -> None:
     for index, header in enumerate(instance.headers):
         field = f"headers[{index}]"
         if not _HEADER.fullmatch(":".join(header)):
-            raise InvalidArgument(field, "is invalid", "NAME: VALUE in printable ASCII")
+            raise InvalidArgument(field, "must be NAME: VALUE in printable ASCII")
         if _RESERVED_HEADER.fullmatch(names[index]) or names[index] in names[:index]:
-            raise InvalidArgument(field, "has a reserved or repeated name", "a name like x-api-key")
+            raise InvalidArgument(
+                field, "has a reserved or duplicate name; use a name such as x-api-key"
+            )
 
 
 def _check_topics(instance: Instance) -> None:
     if len(instance.topics) > limits.ACTIONS_MAX:
         count = len(instance.topics)
-        raise LimitExceeded("actions.topics", f"has {count}", f"at most {limits.ACTIONS_MAX}")
+        raise LimitExceeded(
+            "actions.topics", f"must have at most {limits.ACTIONS_MAX} items, got {count}"
+        )
     kinds_of, taken = dict(instance.actions), set()
     for topic, verb in instance.topics:
         check_topic("actions.topics", topic)
@@ -123,7 +128,8 @@ def _check_topics(instance: Instance) -> None:
             raise InvalidArgument("actions.topics", why)
         if topic in taken:
             raise InvalidArgument(
-                "actions.topics", f"contains {topic!r} twice", "one action for each topic"
+                "actions.topics",
+                f"contains {topic!r} twice; subscribe only one action to each topic",
             )
         taken.add(topic)
 

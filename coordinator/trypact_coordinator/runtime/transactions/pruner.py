@@ -45,7 +45,6 @@ class Pruner:
     """Prunes this coordinator's part of the journal.
 
     Args:
-        journal: is pruned.
         audit: the audit log of the journal.
         clock: the journal's time.
         settings: the retentions, an interval and the page size.

@@ -32,7 +32,6 @@ class Sweeper:
     """Passes transactions from the journal to the driver.
 
     Args:
-        journal: is queried.
         driver: resumes the transactions.
         flush: returns once the queued records are written.
         load: shows whether memory is full, and receives whether there is a backlog.

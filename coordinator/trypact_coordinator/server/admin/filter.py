@@ -33,25 +33,23 @@ def parse_filter(text: str, now: int) -> Query:
     """
     size = len(text.encode())
     if size > FILTER_BYTES_MAX:
-        raise LimitExceeded("filter", f"is {size} bytes long", f"at most {FILTER_BYTES_MAX}")
+        raise LimitExceeded("filter", f"must be at most {FILTER_BYTES_MAX} bytes, got {size}")
     fields: dict[str, Any] = {}
     for key, value in _terms(text):
         name, parse = _label(key) if key.startswith(_LABEL) else _find_key(key)
         try:
             parsed = parse(value, now)
         except ValueError as error:
-            raise InvalidArgument("filter", f"{key}: {error}") from None
+            raise InvalidArgument("filter", f"has an invalid value for {key}: {error}") from None
         # Clients join filters, which may have a term in common.
         if fields.setdefault(name, parsed) != parsed:
             raise InvalidArgument("filter", f"has {key.partition('.')[0]} twice")
     if fields.get("open") and fields.setdefault("scheduled", False):
-        raise InvalidArgument("filter", "has open=true and scheduled=true", "one of them")
+        raise InvalidArgument("filter", "must not have both open=true and scheduled=true")
     if "closed" in fields:
         is_open = not fields.pop("closed")
         if fields.setdefault("open", is_open) != is_open:
-            raise InvalidArgument(
-                "filter", "has open and closed with the same value", "one of them"
-            )
+            raise InvalidArgument("filter", "must not have open and closed with the same value")
     return Query(**fields)
 
 
@@ -82,7 +80,7 @@ def _terms(text: str) -> Iterator[tuple[str, str]]:
 def _next(tokens: Iterator[re.Match[str]]) -> re.Match[str]:
     token = next(tokens, None)
     if token is None:
-        raise InvalidArgument("filter", "ends within a term", _FORM)
+        raise InvalidArgument("filter", f"ends in the middle of a term; write {_FORM}")
     return token
 
 
@@ -95,7 +93,7 @@ def _word(token: re.Match[str], expected: str) -> str:
 
 def _unexpected(token: re.Match[str], expected: str) -> InvalidArgument:
     found = token[0].strip()[:64]
-    return InvalidArgument("filter", f"has {found!r} where {expected} was expected", _FORM)
+    return InvalidArgument("filter", f"has {found!r} where {expected} was expected; write {_FORM}")
 
 
 def _unquote(text: str) -> str:
@@ -114,7 +112,8 @@ def _find_key(key: str) -> tuple[str, _Parser]:
         return _KEYS[key]
     except KeyError:
         raise InvalidArgument(
-            "filter", f"has no key {key[:64]!r}", f"{', '.join(_KEYS)}, label.NAME"
+            "filter",
+            f"has the unknown key {key[:64]!r}; the keys are {', '.join(_KEYS)}, label.NAME",
         ) from None
 
 
@@ -123,26 +122,26 @@ def _state(value: str, _: int) -> State:
         return State[value.upper()]
     except KeyError:
         allowed = ", ".join(state.name for state in State)
-        raise ValueError(f"{value!r} is no state; allowed: {allowed}") from None
+        raise ValueError(f"it must be one of {allowed}, got {value!r}") from None
 
 
 def _text(value: str, _: int) -> str:
     if not value:
-        raise ValueError("is empty")
+        raise ValueError("it must not be empty")
     if len(value.encode()) > limits.NAME_BYTES_MAX:
-        raise ValueError(f"is longer than {limits.NAME_BYTES_MAX} bytes")
+        raise ValueError(f"it must be at most {limits.NAME_BYTES_MAX} bytes")
     return value
 
 
 def _boolean(value: str, _: int) -> bool:
     if value not in ("true", "false"):
-        raise ValueError(f"{value!r} is neither true nor false")
+        raise ValueError(f"it must be true or false, got {value!r}")
     return value == "true"
 
 
 def _not_waiting(value: str, now: int) -> int:
     if value != "false":
-        raise ValueError(f"{value!r} is not false")
+        raise ValueError(f"it must be false, got {value!r}")
     return now
 
 

@@ -38,7 +38,7 @@ class ReconciliationMethods:
         comparer, name = self._coordinator.comparer, request.participant
         since = request.since.seconds * 1_000_000 + request.since.nanos // 1_000
         if not 0 <= since <= self._coordinator.clock.now():
-            raise InvalidArgument("since", "is before 1970 or in the future")
+            raise InvalidArgument("since", "must not be before 1970 or in the future")
         check_size("cursor", request.cursor, DATABASE_BYTES_MAX + 1 + INSPECT_CURSOR_BYTES_MAX)
         check_size("participant", name, NAME_BYTES_MAX)
         if not request.from_fence:
@@ -48,7 +48,7 @@ class ReconciliationMethods:
         elif name:
             found = await comparer.from_fence(name, since, request.cursor)
         else:
-            raise InvalidArgument("participant", "is missing, although from_fence is set")
+            raise InvalidArgument("participant", "is required when from_fence is set")
         return admin_pb2.CompareFencesResponse(
             differences=map(_difference, found.differences),
             compared=found.compared,
@@ -90,7 +90,9 @@ class ReconciliationMethods:
             (repaired,) = await repairer.replay([self._step(request, context, request)])
         else:
             if (count := len(request.lost_branches)) > BRANCHES_MAX:
-                raise LimitExceeded("lost_branches", f"has {count}", f"at most {BRANCHES_MAX}")
+                raise LimitExceeded(
+                    "lost_branches", f"must have at most {BRANCHES_MAX} items, got {count}"
+                )
             lost = [(b.participant, wire.branch_id_of(b.branch_id)) for b in request.lost_branches]
             entry = self._entry(request, context, "reconcile", xid)
             repaired = await repairer.resolve(xid, lost, entry)
@@ -101,7 +103,7 @@ class ReconciliationMethods:
     ) -> admin_pb2.ReplayOperationsResponse:
         """Replay a page of lost operations."""
         if not 1 <= (count := len(request.items)) <= REPLAYS_MAX:
-            raise InvalidArgument("items", f"has {count}", f"1 to {REPLAYS_MAX}")
+            raise InvalidArgument("items", f"must have 1 to {REPLAYS_MAX} entries, got {count}")
         steps = [self._step(request, context, each, each.ignore_result) for each in request.items]
         results = await self._coordinator.repairer.replay(steps)
         return admin_pb2.ReplayOperationsResponse(results=map(_response, results))
@@ -137,7 +139,7 @@ class ReconciliationMethods:
         self, request: Any, context: object, command: str, target: str, **fields: str
     ) -> AuditEntry:
         if not request.reason.strip():
-            raise InvalidArgument("reason", "is missing", "why you do this, for the audit log")
+            raise InvalidArgument("reason", "is required; it is recorded in the audit log")
         check_size("reason", request.reason, REASON_BYTES_MAX)
         actor, reason = request.actor, request.reason
         return audit_entry(

@@ -458,7 +458,7 @@ def _decode_token(token: str, filter_: str, now: int) -> tuple[int, str]:
 
 def _invalid_token() -> InvalidArgument:
     return InvalidArgument(
-        "page_token", "does not belong to this filter", "the next_page_token of the same filter"
+        "page_token", "does not belong to this filter; use the next_page_token of the same filter"
     )
 
 

@@ -36,7 +36,9 @@ async def traffic_response(
     """Return the intervals of one series, and the sums of all series."""
     range_ms = request.range_ms or SHORTEST_RANGE_MS
     if range_ms not in INTERVALS_MS:
-        raise InvalidArgument("range_ms", f"is {range_ms}", ", ".join(map(str, INTERVALS_MS)))
+        raise InvalidArgument(
+            "range_ms", f"must be one of {', '.join(map(str, INTERVALS_MS))}, got {range_ms}"
+        )
     by_start = await history.read(range_ms)
     intervals = list(by_start.values())
     sums = merge(intervals)

@@ -614,7 +614,7 @@ def _action_closed(tx: Transaction) -> str:
             f"{pending.spec.action} before the deadline. {_PENDING_IS_NO_RETRY}"
         )
     if failed := tx.branch(tx.failed_branch_id):
-        return f"Repair {failed.spec.participant}, so that later transactions do not fail too."
+        return f"Fix {failed.spec.participant}, so that later transactions do not fail too."
     return "No action is needed."
 
 
@@ -625,7 +625,7 @@ def _later_attempt(tx: Transaction) -> str:
     numbered = re.fullmatch(r"(.+)~(\d+)", tx.xid)
     following = f"{numbered[1]}~{int(numbered[2]) + 1}" if numbered else f"{tx.xid}~2"
     return (
-        f" If the request was repeated with its key, a later attempt such as {following} may have "
+        f" If the request was retried with its key, a later attempt such as {following} may have "
         "succeeded."
     )
 
@@ -685,8 +685,8 @@ def _action_disputed(tx: Transaction) -> Recommendation:
             )
             if awaits_replay(tx, branch):
                 text = (
-                    "Remove the cause that `trypact reconcile --apply` has printed, and repeat "
-                    "that command. If the replay cannot succeed, skip the branch, and then correct "
+                    "Remove the cause that `trypact reconcile --apply` has printed, and rerun that "
+                    "command. If the replay cannot succeed, skip the branch, and then correct "
                     f"the data of {spec.participant} by hand."
                 )
             return _with_command(text, tx, "skip-branch", spec.id)

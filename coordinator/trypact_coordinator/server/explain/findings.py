@@ -247,7 +247,7 @@ def _cleaners(facts: Facts) -> Iterator[Finding]:
     if lag_ms > PRUNING_LAG_MS_MAX:
         yield Finding(
             kind=admin_pb2.FINDING_KIND_PRUNING_LAGS,
-            summary=f"Pruning of the journal lags by {in_words(lag_ms * MILLISECOND)}",
+            summary=f"Journal pruning lags by {in_words(lag_ms * MILLISECOND)}",
             advice="The journal grows unless the lag decreases. Check the coordinators' logs and "
             "the load of the journal's database.",
         )

@@ -50,11 +50,15 @@ def _state(tx: Transaction, blocking: Sequence[Branch]) -> str:
     if tx.decision is Decision.CANCEL:
         return _cancelled(tx)
     if tx.paused:
-        return "Paused after lost history" if is_paused_by_loss(tx) else "An operator paused it"
+        return (
+            "Paused after the journal lost history"
+            if is_paused_by_loss(tx)
+            else "An operator paused it"
+        )
     if blocking:
         return outstanding_call(tx, blocking[0])
     if tx.state is State.TRYING and all(b.state is BranchState.TRIED for b in tx.branches):
-        return "Waits for its initiator to commit or roll back"
+        return "Waiting for its initiator to commit or roll back"
     return "In progress"
 
 
@@ -63,7 +67,7 @@ def outstanding_call(tx: Transaction, branch: Branch) -> str:
     participant = branch.spec.participant
     operation = operation_name(tx, branch)
     if branch.awaits_initiator:
-        return "Waits for its initiator to store its rows"
+        return "Waiting for its initiator to store its rows"
     if branch.pending:
         return f"{participant} accepted {operation} and has not reported the result"
     if branch.last_answer is AnswerKind.REFUSED:

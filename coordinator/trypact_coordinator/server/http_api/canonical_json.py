@@ -16,7 +16,7 @@ from trypact._protocol.limits import PAYLOAD_DEPTH_MAX
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 
 _encode = msgspec.json.Encoder(order="sorted").encode
-_DEPTH_ALLOWED = f"payloads of at most {PAYLOAD_DEPTH_MAX} levels"
+_TOO_DEEP = f"is nested too deeply; a payload can have at most {PAYLOAD_DEPTH_MAX} levels"
 
 
 def parse(body: bytes) -> Any:
@@ -27,11 +27,11 @@ def parse(body: bytes) -> Any:
     try:
         return _DECODER.decode(body.decode())
     except UnicodeDecodeError as error:
-        raise InvalidArgument("body", f"is not UTF-8 at byte {error.start}") from None
+        raise InvalidArgument("body", f"is not valid UTF-8 at byte {error.start}") from None
     except json.JSONDecodeError as error:
-        raise InvalidArgument("body", f"is not JSON: {error}") from None
+        raise InvalidArgument("body", f"is not valid JSON: {error}") from None
     except RecursionError:
-        raise LimitExceeded("body", "is nested too deeply", _DEPTH_ALLOWED) from None
+        raise LimitExceeded("body", _TOO_DEEP) from None
     except (ValueError, InvalidOperation):
         raise LimitExceeded("body", "has a number with too many digits") from None
 
@@ -49,11 +49,11 @@ def encode(value: Any, path: str) -> bytes:
             item for each in containers for item in (each.values() if type(each) is dict else each)
         ]
     else:
-        raise LimitExceeded(path, "is nested too deeply", _DEPTH_ALLOWED)
+        raise LimitExceeded(path, _TOO_DEEP)
     try:
         return _encode(value)
     except UnicodeEncodeError:
-        raise InvalidArgument(path, "has half of a surrogate pair") from None
+        raise InvalidArgument(path, "must not contain an unpaired surrogate") from None
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -70,7 +70,7 @@ def _fraction(text: str) -> msgspec.Raw:
 
 
 def _constant(name: str) -> NoReturn:
-    raise InvalidArgument("body", f"has {name}, which is not JSON")
+    raise InvalidArgument("body", f"contains {name}, which is not valid JSON")
 
 
 # Not msgspec's decoder, which keeps the last of duplicate keys.

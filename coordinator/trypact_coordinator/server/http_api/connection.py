@@ -417,7 +417,7 @@ class Connection(asyncio.Protocol):
 
     def _on_deadline(self) -> None:
         seconds = limits.HTTP_SEND_MS_MAX / 1000
-        why = f"The request was not complete after {seconds:g} s. Repeat it."
+        why = f"The request was not complete after {seconds:g} s. Retry it."
         self._reject(Problem(408, LimitExceeded.reason, why))
 
     def _reject(self, problem: Problem) -> None:
@@ -456,5 +456,5 @@ def _date(second: int) -> bytes:
 
 
 def _head_too_large() -> Problem:
-    allowed = f"at most {limits.HTTP_HEAD_BYTES_MAX} bytes with the path"
-    return Problem(431, LimitExceeded.reason, f"headers: are too large; allowed: {allowed}")
+    why = f"headers and path must total at most {limits.HTTP_HEAD_BYTES_MAX} bytes"
+    return Problem(431, LimitExceeded.reason, why)

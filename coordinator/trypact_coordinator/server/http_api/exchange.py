@@ -46,7 +46,7 @@ _SETTLED = (
     transaction_pb2.TRANSACTION_STATE_CONFIRMED,
     transaction_pb2.TRANSACTION_STATE_CANCELLED,
 )
-_TOO_SLOW = "The coordinator has not completed the request in time. Repeat it."
+_TOO_SLOW = "The coordinator has not completed the request in time. Retry it."
 
 
 class Exchange:

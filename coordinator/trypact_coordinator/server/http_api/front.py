@@ -145,7 +145,7 @@ class Front:
             response = problem.response()
         except asyncio.CancelledError:
             # The client is gone, or a shutdown has ended the request or its forwarded call.
-            response = unknown_outcome("The request was interrupted. Repeat it.").response()
+            response = unknown_outcome("The request was interrupted. Retry it.").response()
         except Exception as error:  # a bug
             response = problem_of(status_of_exception("/v1/transactions", error)).response()
         headers = list(response.headers)
@@ -243,7 +243,7 @@ class Front:
         # Not 429, because an earlier request may have started the transaction.
         raise unknown_outcome(
             f"The coordinator has {self._requests_max} requests in progress, which is its limit. "
-            "Repeat the request."
+            "Retry the request."
         )
 
 
@@ -263,7 +263,7 @@ def _route_of(method: str, path: bytes) -> tuple[_Route, list[str]]:
         )
     if method not in routes:
         allowed = ", ".join(routes)
-        why = f"This path does not support {method}; allowed: {allowed}"
+        why = f"This path does not support {method}. Use {allowed}."
         raise Problem(405, _INVALID, why, ((b"allow", allowed.encode()),))
     return routes[method], [unquote(each) for each in ids]
 
@@ -278,8 +278,8 @@ def _read_query(route: _Route, query: bytes) -> tuple[int, bytes | None]:
     if parameters or is_repeated or until not in _UNTIL:
         waits = "until=begun, until=decided, until=settled, " if route.has_until else ""
         why = (
-            f"query: is not supported; allowed: {waits}revision={REVISION}. Write a question mark "
-            "in an id as %3F."
+            f"The query is not supported. This path accepts only {waits}revision={REVISION}. "
+            "Write a question mark in an id as %3F."
         )
         raise Problem(400, _INVALID, why)
     return _UNTIL[until], revision
@@ -301,7 +301,7 @@ async def _read_body(headers: Mapping[bytes, bytes], length: int, receive: Any) 
         if not message["more_body"] and len(body) <= HTTP_BODY_BYTES_MAX:
             break
     else:
-        why = f"body: is too large; allowed: at most {HTTP_BODY_BYTES_MAX} bytes"
+        why = f"body must be at most {HTTP_BODY_BYTES_MAX} bytes"
         raise Problem(413, LimitExceeded.reason, why)
     media_type = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
     if body and media_type != b"application/json":

@@ -36,7 +36,9 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 def _typed(value: Any, path: str, wanted: type) -> Any:
     if type(value) is not wanted:
-        raise InvalidArgument(path or "body", f"is {_TYPES[type(value)]}", _TYPES[wanted])
+        raise InvalidArgument(
+            path or "body", f"must be {_TYPES[wanted]}, got {_TYPES[type(value)]}"
+        )
     return value
 
 
@@ -44,7 +46,7 @@ def _text(value: Any, path: str) -> Any:
     if not _typed(value, path, str).isprintable() and (
         "\0" in value or value.encode(errors="replace").decode() != value
     ):
-        raise InvalidArgument(path, "has NUL or half of a surrogate pair")
+        raise InvalidArgument(path, "must not contain NUL or an unpaired surrogate")
     return value
 
 
@@ -55,7 +57,7 @@ def _flag(value: Any, path: str) -> Any:
 def _integer(bits: int) -> _Reader:
     def read(value: Any, path: str) -> Any:
         if _typed(value, path, int).bit_length() >= bits:
-            raise LimitExceeded(path, f"does not fit into {bits} bits")
+            raise LimitExceeded(path, f"must fit into {bits} bits")
         return value
 
     return read
@@ -65,7 +67,7 @@ def _instant_us(value: Any, path: str) -> int:
     try:
         at = msgspec.convert(_text(value, path), Annotated[datetime, msgspec.Meta(tz=True)])
     except msgspec.ValidationError:
-        raise InvalidArgument(path, "is not an instant", "RFC 3339 with a time zone") from None
+        raise InvalidArgument(path, "must be an RFC 3339 timestamp with a time zone") from None
     # Zero would mean "never".
     return max(1, int((at - _EPOCH) // timedelta(microseconds=1)))
 
@@ -75,7 +77,7 @@ def _word(members: Iterable[Any]) -> _Reader:
 
     def read(value: Any, path: str) -> Any:
         if _typed(value, path, str) not in numbers:
-            raise InvalidArgument(path, f"is {value[:64]!r}", ", ".join(numbers))
+            raise InvalidArgument(path, f"must be one of {', '.join(numbers)}, got {value[:64]!r}")
         return numbers[value]
 
     return read
@@ -84,7 +86,7 @@ def _word(members: Iterable[Any]) -> _Reader:
 def _array(read_item: _Reader, items_max: int = BRANCHES_MAX) -> _Reader:
     def read(value: Any, path: str) -> Any:
         if len(_typed(value, path, list)) > items_max:
-            raise LimitExceeded(path, f"has {len(value)}", f"at most {items_max}")
+            raise LimitExceeded(path, f"must have at most {items_max} items, got {len(value)}")
         return [read_item(item, f"{path}[{index}]") for index, item in enumerate(value)]
 
     return read
@@ -102,7 +104,7 @@ def _journal_position(value: Any, path: str) -> registry_pb2.JournalPosition:
         data = base64.b64decode(_text(value, path), validate=True)
         return registry_pb2.JournalPosition.FromString(data)
     except (ValueError, DecodeError):
-        raise InvalidArgument(path, "is invalid", "its value in the last response") from None
+        raise InvalidArgument(path, "must be copied unchanged from the last response") from None
 
 
 def _object(readers: Mapping[str, _Reader], *required: str) -> _Reader:
@@ -113,14 +115,15 @@ def _object(readers: Mapping[str, _Reader], *required: str) -> _Reader:
         for name, item in _typed(value, path, dict).items():
             if name not in readers:
                 shown = ascii(name[:64])[1:-1]
-                raise InvalidArgument(prefix + shown, "is not a field", ", ".join(readers))
+                known = f"the fields are {', '.join(readers)}" if readers else "send no fields"
+                raise InvalidArgument(prefix + shown, f"is not a known field; {known}")
             # Many libraries write null for an unset field. An unset list of branches must not
             # start an interactive transaction, whose status 200 would pass for a confirmation.
             if item is not None or name in ("branches", "ok"):
                 fields[name] = readers[name](item, prefix + name)
         for name in required:
             if name not in fields:
-                raise InvalidArgument(prefix + name, "is missing")
+                raise InvalidArgument(prefix + name, "is required")
         return fields
 
     return read
@@ -223,7 +226,9 @@ def start(body: Any, xid: str) -> initiator_pb2.ExecuteRequest | initiator_pb2.B
     if "branches" not in begin:
         return initiator_pb2.BeginRequest(deliveries=_deliveries(begin), begin=begin)
     if "deliveries" in begin:
-        raise InvalidArgument("deliveries", "is set together with branches", "messages in branches")
+        raise InvalidArgument(
+            "deliveries", "cannot be combined with branches; put the messages into branches"
+        )
     branches: Any = _with_defaults(begin.pop("branches"), Kind.TCC)
     return initiator_pb2.ExecuteRequest(begin=begin, branches=branches)
 
@@ -244,7 +249,7 @@ def end_call(body: Any, xid: str, call_id: str) -> initiator_pb2.EndCallRequest:
     """Return the request with which a joined service ends its incoming call."""
     fields = _END_CALL(body, "")
     if "branches" not in fields and not fields.get("failure"):
-        raise InvalidArgument("branches, failure", "are both missing", "one of them")
+        raise InvalidArgument("body", "must have either branches or failure")
     return initiator_pb2.EndCallRequest(xid=xid, call_id=call_id, **_run_fields(fields))
 
 
@@ -277,15 +282,16 @@ def report(body: Any, xid: str, branch_id: str) -> initiator_pb2.ReportBranchReq
     """Return the request that completes a pending operation."""
     fields = _REPORT(body, "")
     if ("ok" in fields) == ("refused" in fields):
-        why = "are both set" if "ok" in fields else "are both missing"
-        raise InvalidArgument("ok, refused", why, "one of them")
+        both = ", not both" if "ok" in fields else ""
+        raise InvalidArgument("body", f"must have either ok or refused{both}")
     answer = transaction_pb2.Answer()
     if "ok" in fields:
         if fields.get("failed"):
-            raise InvalidArgument("failed", "is only for a refusal")
+            raise InvalidArgument("failed", "applies only to a refusal")
         if fields["ok"] == b"false":
-            why = "is false, which is no success"
-            raise InvalidArgument("ok", why, 'another result, or "refused": "REASON" to refuse')
+            raise InvalidArgument(
+                "ok", 'must not be false; send another result, or "refused": "REASON" to refuse'
+            )
         answer.ok.result, answer.ok.expires_at_us = fields["ok"], fields.get("expires_at", 0)
     else:
         answer.refused.reason = fields["refused"]
@@ -301,7 +307,7 @@ def register(body: Any, participant: str, process_id: str) -> registry_pb2.Regis
     url = fields.pop("url")
     scheme, _, rest = url.partition("://")
     if scheme not in ("https", "http"):
-        raise InvalidArgument("url", "does not start with https:// or http://")
+        raise InvalidArgument("url", "must start with https:// or http://")
     # Without a user and a password. The service rejects them, but may log the name.
     authority = rest.partition("/")[0].rpartition("@")[2]
     return registry_pb2.RegisterRequest(
