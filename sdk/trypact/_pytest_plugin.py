@@ -24,9 +24,12 @@ _environments: "pytest.StashKey[list[Environment]]" = pytest.StashKey()
 def trypact_env(request: pytest.FixtureRequest) -> "Iterator[Callable[..., Environment]]":
     """Return a function that creates an `Environment`, for `async with` or `with`.
 
-    Its arguments are the participants, and the keyword arguments of `Environment`. If the test
-    fails, its report shows the timelines of all transactions. From its first fixture to its last,
-    the test neither calls a real coordinator nor registers a participant there.
+    If the test fails, its report shows the timelines of all transactions. From its first fixture to
+    its last, the test neither calls a real coordinator nor registers a participant there.
+
+    Yields:
+        A function that takes the participants as positional arguments and the keyword arguments of
+        `Environment`, and returns an environment that is not open yet.
     """
     from trypact._client.redirection import isolated
     from trypact.testing import Environment

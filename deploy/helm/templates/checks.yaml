@@ -1,7 +1,7 @@
 {{- /* The checks that values.schema.json cannot express. */}}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace .Values.journalSecret }}
 {{- if regexMatch "^\\s*(sqlite|memory):" (dig "data" "url" "" $secret | b64dec) }}
-{{- fail "journalSecret: each pod would have its own journal, and lose it; use a database server" }}
+{{- fail "journalSecret must name a database server, or each pod would have its own journal and lose it" }}
 {{- end }}
 
 {{- /* Kubernetes would reject the change too late, after the migration, or keep the old value. */}}
@@ -15,15 +15,15 @@
 {{- $security := "ADMIN_TOKEN_FILE|TLS_(CERT|KEY|SERVER_NAME)|CA" }}
 {{- range .Values.env }}
 {{- if regexMatch (printf "^TRYPACT_(%s|%s)$" $own $security) .name }}
-{{- fail (printf "env: the chart depends on its own value of %s" .name) }}
+{{- fail (printf "env must not set %s, because the chart depends on its own value" .name) }}
 {{- end }}
 {{- end }}
 
 {{- with .Values.prometheus }}
 {{- if and .tokenSecret $.Values.networkPolicy.enabled (not .namespace) }}
-{{- fail "prometheus.namespace: is needed, because the NetworkPolicy would block Prometheus" }}
+{{- fail "prometheus.namespace is required, or the NetworkPolicy would block Prometheus" }}
 {{- end }}
 {{- if and .rules (not (fromYaml .rules).groups) }}
-{{- fail "prometheus.rules: has no groups of rules; pass a file with --set-file" }}
+{{- fail "prometheus.rules has no rule groups; pass a file with --set-file" }}
 {{- end }}
 {{- end }}

@@ -64,7 +64,7 @@ def list_(database: str, table: str, group: str, states: tuple[str, ...], limit:
 @_inbox_options
 @id_arguments("All dead messages.")
 def retry(database: str, table: str, group: str, ids: tuple[str, ...], everything: bool) -> None:
-    """Make a running consumer handle the dead or failed messages IDS now, from the inbox."""
+    """Retry the dead or failed messages IDS now; a running consumer reads them from the inbox."""
     selected = selected_ids(ids, everything, "dead")
     count = _run(database, table, group, lambda box, one: box.retry(one, selected))
     print_result(count, ids, "will be retried", "do not exist, or are neither dead nor failed")
@@ -89,7 +89,9 @@ def _run(
 
     def run(connection: Connection) -> ResultT:
         if groups := box.other_groups(connection):
-            raise NotFound(f"the group {group!r} has no messages; these have: {', '.join(groups)}")
+            raise NotFound(
+                f"the group {group!r} has no messages; groups with messages: {', '.join(groups)}"
+            )
         return work(box, connection)
 
     return run_in_transaction(database, f"inbox {table}", run)

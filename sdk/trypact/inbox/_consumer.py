@@ -44,11 +44,11 @@ Handler = Callable[[Message, Any], object]
 
 
 class Consumer:
-    """Calls a handler once for each message.
+    """An idempotent consumer: calls a handler once for each message, and ignores duplicates.
 
         await Consumer(engine, inbox, add_points).run(subscription)
 
-    Between two messages, it deletes rows of the inbox after their retention.
+    Between messages, it deletes inbox rows that are past their retention.
 
     Args:
         engine: the engine of the inbox's database, or the application's sessions as for
@@ -59,8 +59,8 @@ class Consumer:
             retried until it is DEAD. The same happens if the handler returns False, ends the
             transaction, hides a database error that aborts it, writes on another connection, or
             omits an `await`.
-        call_timeout: the seconds that a slow handler needs. As in a participant, its local
-            transaction is rolled back after four times as long, and at least 60 s.
+        call_timeout: the expected duration of a slow handler, in seconds. As in a participant, its
+            local transaction is rolled back after four times as long, and at least 60 s.
 
     Raises TypeError for a handler that does not match the engine, and ValueError for an engine in
     AUTOCOMMIT or an invalid `call_timeout`.
@@ -89,14 +89,18 @@ class Consumer:
         call_timeout: float = 15.0,
     ) -> None:
         if not 0 < call_timeout < math.inf:
-            raise ValueError(f"call_timeout: {call_timeout}; allowed: a positive number of seconds")
+            raise ValueError(
+                f"call_timeout must be a positive number of seconds, got {call_timeout}"
+            )
         self._limits = time_limits(round(call_timeout * 1_000), runs_user_code=True)
         self._guarded = SqlAlchemyDatabase(engine)
         self._database = LocalDatabase(self._guarded.engine)
         is_async = self._guarded.dialect.is_async
         fits = is_or_wraps_async_def(handler) if is_async else not is_async_def(handler)
         if not fits:
-            raise TypeError("an AsyncEngine needs an `async def` handler, an Engine a `def`")
+            raise TypeError(
+                "handler must be an `async def` with an AsyncEngine, and a `def` with an Engine"
+            )
         self._inbox = inbox
         self._handler = blocking_handler("the consumer", handler, 1, is_async=is_async)
         self._outage_log = OutageLog(logger)
@@ -116,15 +120,16 @@ class Consumer:
         """Handle deliveries one after another, until the iterator ends or raises.
 
         A message whose handler fails is stored in the inbox and acknowledged, so that it delays
-        only later messages of its key. Between deliveries, it is retried from there after 1 s,
-        doubling up to 60 s. While the database is unavailable, the consumer keeps its delivery and
-        takes no others.
+        only later messages of its key. Between deliveries, it is retried from there with
+        exponential backoff from 1 s to 60 s. While the database is unavailable, the consumer keeps
+        its delivery and takes no others.
 
         Args:
             deliveries: a subscription. Its attribute `name` identifies its stored messages after a
                 restart. Without a name, failed messages stay in the broker, as with `handle`.
 
-        Raises InvalidRequest and LimitExceeded for a name that is no text of at most 255 bytes.
+        Raises InvalidRequest and LimitExceeded for a name that is not a string of at most 255
+        bytes.
         """
         source = validate_text("name", getattr(deliveries, "name", ""), SOURCE_BYTES_MAX)
         # The handler never runs concurrently with itself.

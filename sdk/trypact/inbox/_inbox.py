@@ -81,8 +81,8 @@ class Inbox:
         group: the consumer group. Each group handles every message once.
         attempts_max: the number of failed or crashed attempts after which a message is DEAD: it is
             kept, but not handled until `retry`.
-        retention: seconds for which a `Consumer` recognises duplicates; None for ever. An older
-            message without a row is DEAD.
+        retention: seconds for which a `Consumer` recognises duplicates; None means forever. An
+            older message without a row is DEAD.
         table: the result of `inbox_table`, if the service's migrations create the table.
         now: returns microseconds since 1970-01-01T00:00Z.
 
@@ -130,7 +130,8 @@ class Inbox:
 
         False means that it is a duplicate: skip the effects and acknowledge the message. Waits for
         a concurrent transaction that handles the same message. The result is False too for a
-        message that is stored as DEAD: an `UnreadableMessage`, or one whose id another topic has.
+        message that is stored as DEAD: an `UnreadableMessage`, or a message whose id is already
+        used in another topic.
         """
         return run_queries(connection, self._record(message, State.DONE, _source)).changed
 
@@ -224,7 +225,7 @@ class Inbox:
         """Delete messages that were DONE at least `older_than` seconds ago.
 
         Returns their number, at most 1 000; call it again until it returns less. `Consumer` calls
-        it by itself. With `older_than` below the retention, a later duplicate is handled again.
+        it automatically. With `older_than` below the retention, a later duplicate is handled again.
         """
         cursor, before = _cursor or ScanCursor(), self._now() - round(older_than * 1e6)
         values = {"key_group": self.group, "before": before}
@@ -305,6 +306,7 @@ def _conflict(message: Message, source: str, other_topic: str) -> dict[str, Any]
     return copy_of(message, source or message.topic) | {
         "message_id": f"conflict-{derived_id(message.topic, message.id)}",
         "state": State.DEAD.value,
-        "last_error": f"a message of {other_topic} has its id {message.id!r}; skip it if it is a "
-        "copy, otherwise retry it, and make ids unique among topics, for example with `message_id`",
+        "last_error": f"a message of {other_topic} has the same id {message.id!r}; skip it if it "
+        "is a duplicate, otherwise retry it, and make ids unique among topics, "
+        "for example with `message_id`",
     }

@@ -42,10 +42,10 @@ _BRANCH_ID = "message"
 class BranchPublisher:
     """Publishes messages as message branches of transactions, and starts transactions.
 
-    The xid is the message id, so publishing a message again returns the state of the same
-    transaction. A message is delivered once its branch is DELIVERED, or SKIPPED by an operator.
-    Tag, key and group become labels of the transaction. A message from `transaction_message` is
-    delivered once its transaction is durable.
+    The xid is the message id, so publishing is idempotent: a duplicate returns the state of the
+    same transaction. A message is delivered once its branch is DELIVERED, or SKIPPED by an
+    operator. Tag, key and group become labels of the transaction. A message from
+    `transaction_message` is delivered once its transaction is durable.
 
     Args:
         client: a client of the coordinator.

@@ -74,14 +74,14 @@ def id_arguments(all_help: str) -> _Decorator:
 def selected_ids(ids: Sequence[str], everything: bool, state: str) -> Sequence[str] | None:
     """Return the given ids; None for all. Raises UsageError unless exactly one of both is given."""
     if bool(ids) == everything:
-        raise click.UsageError(f"give the ids of {state} messages, or --all")
+        raise click.UsageError(f"pass the ids of {state} messages, or --all")
     return None if everything else ids
 
 
 def run_in_transaction(database: str, table: str, work: Callable[[Connection], ResultT]) -> ResultT:
     """Run `work` in one transaction of the database. Raises ClickException for its errors."""
     if problem := url_problem(database):
-        raise click.UsageError(f"--database: {problem}")
+        raise click.UsageError(f"--database {problem}")
     try:
         url = make_url(database)
         url = url.set(drivername=DRIVERS.get(url.drivername, url.drivername))
@@ -89,11 +89,11 @@ def run_in_transaction(database: str, table: str, work: Callable[[Connection], R
             engine = create_engine(url, hide_parameters=True)
         backend = backend_of(engine.dialect.name)
     except (ArgumentError, NoSuchModuleError, ImportError, ValueError) as error:
-        raise click.UsageError(f"--database: {hide_secrets(str(error))}") from None
+        raise click.UsageError(f"--database is not usable: {hide_secrets(str(error))}") from None
     is_file = not backend.has_server and url.database not in (None, "", ":memory:")
     if is_file and "uri" not in url.query and not Path(str(url.database)).exists():
         # SQLite would create it.
-        raise click.UsageError(f"--database: the file {url.database} does not exist")
+        raise click.UsageError(f"the --database file {url.database} does not exist")
     try:
         with engine.connect() as connection:
             backend.set_read_committed(connection)

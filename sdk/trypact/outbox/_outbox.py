@@ -133,7 +133,7 @@ class Outbox:
                     return id_
                 # An earlier run of the handler has committed too, so this is a further message.
                 # That happens when a pending operation is refused and then retried.
-                forbid_replay("adds a message that the outbox has already")
+                forbid_replay("adds a message that is already in the outbox")
                 id_ = uuid7()
             yield Query(self.statements.add, self._values(message) | {"id": id_})
             return id_

@@ -36,7 +36,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """The message may or may not be delivered; the relay publishes it again later.
+    """The message may or may not be delivered; the relay retries it later.
 
     The relay backs off from a topic while its messages have only this result, or `Failed`.
 
@@ -52,7 +52,7 @@ PublishResult = Delivered | Sent | Failed | Unknown
 
 
 # The result for a transaction whose relay publishes to a broker.
-NOT_FOR_BROKERS = Failed("is a transaction; allowed: a relay with a BranchPublisher")
+NOT_FOR_BROKERS = Failed("the message is a transaction, so it needs a relay with a BranchPublisher")
 
 
 class Publisher(Protocol):
@@ -71,8 +71,8 @@ class Publisher(Protocol):
     async def publish(self, messages: Sequence[Message], /) -> Sequence[PublishResult]:
         """Publish messages and return one result for each, in their order.
 
-        A relay publishes a message again until it is `Delivered`. The publisher must therefore not
-        deliver the same id twice, unless the consumers use an inbox. A relay calls this
+        A relay retries a message until it is `Delivered` (at-least-once delivery). The publisher
+        must therefore deduplicate by id, unless the consumers use an inbox. A relay calls this
         method with the messages of one topic, concurrently, and never has two messages of a key in
         flight. An exception counts as `Unknown` for all messages of the call. The call is cancelled
         after `RelayConfig.publish_timeout`.

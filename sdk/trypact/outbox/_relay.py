@@ -205,7 +205,7 @@ class Relay:
             await self._running
 
     def stop(self) -> None:
-        """Make `run` return after the calls of the publisher that are in flight."""
+        """Make `run` return once the publisher's in-flight calls have ended."""
         self._stopping.set()
         self._notified.set()
 
@@ -288,7 +288,7 @@ class Relay:
                 return 0.0
         else:
             cause = f"{_BATCHES_MAX} batches are in flight or in back-off"
-            self._outage_log.warn("the relay waits with all topics", cause)
+            self._outage_log.warn("the relay pauses all topics", cause)
         if started:
             calls.update(started)
             for call in started:
@@ -371,7 +371,7 @@ class Relay:
                 return results
             reason = f"the publisher returned {len(results)} results for {len(messages)} messages"
         except TimeoutError:
-            reason = f"the publisher did not answer within {self._config.publish_timeout} s"
+            reason = f"the publisher did not respond within {self._config.publish_timeout} s"
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise

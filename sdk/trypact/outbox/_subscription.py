@@ -19,12 +19,12 @@ logger = logging.getLogger("trypact.outbox")
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """The data of a broker, in which the `message_id` of a subscription finds an id.
+    """A raw broker record, from which a subscription's `message_id` function extracts an id.
 
     Attributes:
-        topic: without the prefix of the subscription.
-        body: empty for a tombstone.
-        headers: on Redis, the fields of the entry.
+        topic: the topic, without the subscription's prefix.
+        body: the payload; empty for a tombstone.
+        headers: the headers; on Redis, the fields of the entry.
         key: the key on Kafka, and the message group on RocketMQ.
         position: identifies the record in its broker; empty on RabbitMQ.
     """
@@ -62,11 +62,12 @@ class Delivery:
 
 
 class UnreadableMessage(Message):
-    """A record that is no valid message. An inbox stores it as DEAD, with its whole body.
+    """A record that is not a valid message. An inbox stores it as DEAD, with its whole body.
 
     Attributes:
         reason: the record's position, and why it cannot be read.
-        spare_id: replaces an `id` that is taken, if the record is known to be no duplicate.
+        spare_id: replaces an `id` that is already in use, if the record is known not to be a
+            duplicate.
     """
 
     reason: str
@@ -98,7 +99,7 @@ class Subscription:
         self.name = name
         self._message_id = message_id or (lambda _: None)
         if not callable(self._message_id) or inspect.iscoroutinefunction(message_id):
-            raise InvalidRequest(f"message_id: is {message_id!r}; allowed: a function, not async")
+            raise InvalidRequest(f"message_id must be a sync function, got {message_id!r}")
 
     def _message_of(
         self,
@@ -135,7 +136,7 @@ class Subscription:
         # The values of headers can be secrets.
         place = f"record of {record.position or record.topic}, headers {list(record.headers)}"
         # A later delivery with a valid id is not recognised as a duplicate of this row.
-        advice = "" if found_id else "; retry or rewind, not both"
+        advice = "" if found_id else "; either retry it or rewind the consumer, not both"
         reason = shorten(f"{shorten(str(error), 500)}{advice} ({place})")
         logger.error("message %s cannot be read: %s", message.id, reason)
         return set_unchecked(message, payload=record.body, reason=reason, spare_id=spare_id)
@@ -147,7 +148,9 @@ class Subscription:
             raise InvalidRequest(f"message_id raised {type(error).__name__}: {error}") from error
         # A generated id would differ for each duplicate.
         if found is None and not own_id:
-            raise InvalidRequest("id: is missing; give the subscription a `message_id` to find it")
+            raise InvalidRequest(
+                "the message has no id; give the subscription a `message_id` to find it"
+            )
         found = as_text(found) if isinstance(found, bytes) else found
         return validate_text("id", own_id if found is None else found, ID_BYTES_MAX, required=True)
 

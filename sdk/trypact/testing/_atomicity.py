@@ -40,7 +40,10 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
     Requires that the effects of confirmed branches are complete, that cancelled branches are
     undone, and that no participant answered OK where the protocol forbids it. With the `probes` of
     the environment, it also finds writes outside of the fence, and actions that commit nothing.
-    Only `checks` find a single handler whose writes are lost. Raises NotAtomic.
+    Only `checks` find a single handler whose writes are lost.
+
+    Raises:
+        NotAtomic: a transaction is not atomic or does not close, or a check fails.
 
     >>> async with Environment([inventory]) as env:
     ...     _ = await env.execute("order", [tcc("inventory.reserve", {"pieces": 1})])
@@ -101,7 +104,7 @@ def illegal_answers(answers: list[tuple[Operation, Answer]]) -> Iterator[str]:
             yield "answered OK to a Cancel after its Confirm"
         first = done.setdefault(operation, answer)
         if operation in (Operation.TRY, Operation.DELIVER) and first.result != answer.result:
-            yield f"returned another result for a repeated {operation.name.capitalize()}"
+            yield f"returned a different result for a duplicate {operation.name.capitalize()}"
         tried = tried or operation is Operation.TRY
 
 

@@ -76,7 +76,7 @@ def _pair(text: str) -> tuple[str, str]:
 @click.option(
     "--decline",
     metavar="COMMAND",
-    help="Completes the pending Try of the branch b as refused; %x becomes its xid.",
+    help="A command that completes the pending Try of branch b as refused; %x becomes its xid.",
 )
 @click.option(
     "--metadata",
@@ -95,12 +95,13 @@ def _pair(text: str) -> tuple[str, str]:
 @click.option(
     "--probe",
     metavar="COMMAND",
-    help="Prints the business state in any format; needed to check atomicity and effects.",
+    help="A command that prints the business state in any format; needed to check atomicity "
+    "and effects.",
 )
 @click.option(
     "--restart",
     metavar="COMMAND",
-    help="Kills the participant, restarts it at the same address, and returns.",
+    help="A command that kills the participant, restarts it at the same address, and returns.",
 )
 @click.option(
     "--waive",
@@ -116,7 +117,7 @@ def _pair(text: str) -> tuple[str, str]:
     type=duration_ms,
     default="10s",
     metavar="DURATION",
-    help="Time for a call to succeed or be refused, retries included. [default 10s]",
+    help="Timeout for a call to succeed or be refused, retries included. [default 10s]",
 )
 @output_option
 def conformance(
@@ -137,10 +138,10 @@ def conformance(
 ) -> None:
     """Test a running participant with failing, duplicate, reordered, concurrent and late calls.
 
-    The test tries up to about 400 branches and confirms up to 40, so use a test database. It can
-    find overselling only if the stock is exhausted within 200 Tries. The calls to a URL are signed
-    with the secret in TRYPACT_SIGNING_SECRET. The exit code is 1 if a case fails, or if it is not
-    checked and has no waiver.
+    The test sends Tries for up to about 400 branches and confirms up to 40, so use a test database.
+    It can find overselling only if the stock is exhausted within 200 Tries. The calls to a URL are
+    signed with the secret in TRYPACT_SIGNING_SECRET. The exit code is 1 if a case fails, or if a
+    case is neither checked nor waived.
     """
     if _is_url(address):
         payloads = (payload, refused_payload or "", pending_payload or "")
@@ -318,7 +319,7 @@ def _restart_command(command: str) -> Callable[[], Awaitable[None]]:
 def _require_success(code: int | None, option: str, command: str, output: str) -> None:
     if code != 0:
         raise CommandError(
-            f"the command of {option} failed: {command}",
+            f"the {option} command failed: {command}",
             output[-_OUTPUT_MAX:] or "it printed nothing",
             "Run the command by itself and correct it.",
         )

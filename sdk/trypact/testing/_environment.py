@@ -122,15 +122,16 @@ class Environment(Client):
     Args:
         participants: the participants to register. Their names must be unique.
         seed: determines the order of events at the same virtual time.
-        request_timeout: virtual seconds that a method of the client may take. The default is
+        request_timeout: the timeout of each client method, in virtual seconds. The default is
             longer than that of `Client`, so that a test sees the default deadline of 60 s.
         probes: for each action whose writes `assert_atomic` checks, a function that reads them; see
             `conformance`. The action's handlers then run twice, first in a rehearsal that is rolled
             back, and nothing else may change the probe meanwhile. Not for an `ExternalFence`.
         participant: one of `participants`, for `execute(store=...)`; see `Client`.
 
-    Raises InvalidRequest for invalid participants, and for a probe of an unknown action. The end of
-    the block raises XidReused if a fence already had a row of one of its transactions.
+    Raises:
+        InvalidRequest: the participants are invalid, or a probe names an unknown action.
+        XidReused: at the end of the block, if a fence already had a row for one of its xids.
 
     >>> async with Environment([inventory]) as env:
     ...     outcome = await env.execute("order", [tcc("inventory.reserve", {"pieces": 1})])
@@ -155,14 +156,16 @@ class Environment(Client):
         self.participant = participant
         self._participants: dict[str, Participant] = {}
         if isinstance(participants, Participant):
-            raise InvalidRequest("participants: is one Participant; allowed: a list of them")
+            raise InvalidRequest("participants must be a list, got a single Participant")
         for each in participants:
             if not isinstance(each, Participant):
                 kind = type(each).__name__
-                raise InvalidRequest(f"participants: holds a {kind}; allowed: Participants")
+                raise InvalidRequest(
+                    f"participants must contain only Participant objects, got {kind}"
+                )
             if self._participants.setdefault(each.name, each) is not each:
                 raise InvalidRequest(
-                    f"participants: two are called {each.name!r}; allowed: one of each name"
+                    f"participants must have unique names, got {each.name!r} twice"
                 )
         # The listed participants and those that have joined, by name.
         self._hosts: dict[str, ParticipantHost] = {}
@@ -329,10 +332,17 @@ class Environment(Client):
     async def advance(
         self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0
     ) -> None:
-        """Advance virtual time, and run everything that becomes due."""
+        """Advance virtual time by the sum of the arguments, and run everything that becomes due.
+
+        Raises:
+            InvalidRequest: the sum is negative or not finite.
+            CoordinatorUnavailable: the environment is not open.
+        """
         total = ((days * 24 + hours) * 60 + minutes) * 60 + seconds
         if not 0 <= total < float("inf"):
-            raise InvalidRequest(f"advance: is {total} s; allowed: at least 0")
+            raise InvalidRequest(
+                f"the time to advance must be finite and at least 0 s, got {total}"
+            )
         self._require_open()
         await self._bridge.run_in_virtual_time(asyncio.sleep(total))
         await self._bridge.wait_idle()
@@ -340,9 +350,16 @@ class Environment(Client):
     async def run_until_idle(self, *, hours: float = 24) -> Sequence[Transaction]:
         """Advance virtual time until all transactions are closed, deliveries included.
 
-        Returns the transactions that are still open after that many virtual hours. It returns
-        earlier if each of them is stuck, with a participant that has returned the same refusal or
-        error five times in a row. Raises CoordinatorUnavailable if the coordinator has crashed.
+        Args:
+            hours: the timeout in virtual hours. The method returns earlier if each open transaction
+                is stuck, with a participant that has returned the same refusal or error five times
+                in a row.
+
+        Returns:
+            The transactions that are still open.
+
+        Raises:
+            CoordinatorUnavailable: the coordinator has crashed, or the environment is not open.
         """
         self._require_running()
         return await self._bridge.run_in_virtual_time(self._run_until_idle(hours * 3600))
@@ -381,17 +398,23 @@ class Environment(Client):
     # ------------------------------------------------------------ faults
 
     def faults(self, action: str, operation: Operation | str | None = None) -> Script:
-        """Return the fault script for the calls of an action, to add faults to.
+        """Return the script that injects faults into the calls of an action.
 
         Args:
             action: for example "inventory.reserve".
             operation: "try", "confirm", "cancel" or "deliver"; by default all of them. The script
                 for an operation is applied before the script for the whole action.
+
+        Returns:
+            The script, whose methods add faults and can be chained.
+
+        Raises:
+            InvalidRequest: no participant serves the action, or the action has no such operation.
         """
         operations = self._operations_of(action)
         if operation is not None and operation not in operations:
             raise InvalidRequest(
-                f"operation: {action} has no {operation!r}; allowed: {', '.join(operations)}"
+                f"{action} has no operation {operation!r}; use one of {', '.join(operations)}"
             )
         return self._scripts[action, operation]
 
@@ -408,7 +431,9 @@ class Environment(Client):
             for verb, kinds in source.runner.actions.kinds.items()
         }
         if action not in served:
-            raise InvalidRequest(f"action: {action!r} is not served; allowed: {', '.join(served)}")
+            raise InvalidRequest(
+                f"action {action!r} is not served; available actions: {', '.join(served)}"
+            )
         return [each for kind in served[action] for each in METHODS.get(kind, DELIVERED)]
 
     def clear_faults(self) -> None:
@@ -429,9 +454,9 @@ class Environment(Client):
         """
         names = [each.value for each in Failpoint]
         if failpoint not in names:
-            raise InvalidRequest(f"failpoint: is {failpoint!r}; allowed: {', '.join(names)}")
+            raise InvalidRequest(f"failpoint must be one of {', '.join(names)}, got {failpoint!r}")
         if visit < 1:
-            raise InvalidRequest(f"visit: is {visit}; allowed: at least 1")
+            raise InvalidRequest(f"visit must be at least 1, got {visit}")
         self._require_running()
         self._coordinator.failpoints.arm(f"{failpoint}:{visit}")
         self.note(f"{self._coordinator.name} will crash at the failpoint {failpoint}")
@@ -576,7 +601,7 @@ class Environment(Client):
         except CoordinatorCrashed:
             return _CRASHED
         except TimeoutError:
-            return RpcFailure("DEADLINE_EXCEEDED", f"no answer within {send.timeout:g} s")
+            return RpcFailure("DEADLINE_EXCEEDED", f"no response within {send.timeout:g} s")
         except CoordinatorError as error:
             status = wire_errors.status_of(error)
             details = ((wire_errors.DETAILS_KEY, status.SerializeToString()),)
@@ -631,7 +656,7 @@ def _warn_inside_atomic_block(participant: Participant) -> None:
         is_in_atomic_block = getattr(database, "is_in_atomic_block", None)
         if is_in_atomic_block and is_in_atomic_block():
             warnings.warn(
-                "this test runs inside a transaction of Django, so the handlers of "
+                "this test runs inside a Django transaction, so the handlers of "
                 f"{participant.name} cannot see its rows, wait for its locks, and leave their rows "
                 "to later tests; use TransactionTestCase or transactional_db",
                 stacklevel=3,

@@ -38,7 +38,7 @@ class Fault(NamedTuple):
 
 
 class Script:
-    """The faults for the next calls of an action; see `Environment.faults`.
+    """The faults to inject into the next calls of an action; see `Environment.faults`.
 
     >>> async with Environment([inventory]) as env:
     ...     script = env.faults("inventory.reserve", "try").lose_reply().then_refuse("sold_out")
@@ -64,7 +64,14 @@ class Script:
         return self._add(Fault("none for this call", lambda call, deliver: deliver(call)), times)
 
     def refuse_once(self, reason: str = "refused by a fault script") -> Self:
-        """Refuse a call. The participant does not receive it."""
+        """Refuse one call. The participant does not receive it.
+
+        Args:
+            reason: the refusal's reason, such as "insufficient_funds".
+
+        Returns:
+            This script, for chaining.
+        """
         return self._add(_refuse(reason), 1)
 
     def fail(self, times: int = 1) -> Self:
@@ -72,11 +79,21 @@ class Script:
         return self._add(_FAIL, times)
 
     def hang(self, times: int = 1) -> Self:
-        """Lose calls before they reach the participant; they end with their timeout."""
+        """Drop calls before they reach the participant, so that they time out."""
         return self._add(_HANG, times)
 
     def lose_reply(self, times: int = 1) -> Self:
-        """Deliver calls and lose their replies; they end with their timeout."""
+        """Deliver calls and drop their replies, so that they time out.
+
+        Args:
+            times: the number of calls to affect.
+
+        Returns:
+            This script, for chaining.
+
+        Raises:
+            InvalidRequest: `times` is less than 1.
+        """
         return self._add(Fault("reply lost", _lose_reply), times)
 
     def lose_commit(self, times: int = 1) -> Self:
@@ -87,7 +104,7 @@ class Script:
         return self._add(Fault("participant crashed before its commit", _lose_commit), times)
 
     def duplicate(self, times: int = 1) -> Self:
-        """Deliver calls twice, and return the second answer."""
+        """Deliver calls twice, and return the second response."""
         return self._add(Fault("delivered twice", _duplicate), times)
 
     def delay(self, seconds: float, times: int = 1) -> Self:
@@ -96,19 +113,19 @@ class Script:
         return self._add(Fault(f"delayed by {seconds:g} s", partial(_delay, seconds)), times)
 
     def retry_later(self, seconds: float = 1.0, times: int = 1) -> Self:
-        """Answer RETRY. The participant does not receive the calls."""
+        """Respond with RETRY. The participant does not receive the calls."""
         _require_not_negative("seconds", seconds)
         retry = Retry(round(seconds * 1000))
         return self._add(Fault(f"RETRY in {seconds:g} s", _always(retry)), times)
 
     def pending(self, times: int = 1) -> Self:
-        """Answer PENDING, so that the coordinator polls. The participant receives no call."""
+        """Respond with PENDING, so that the coordinator polls. The participant is not called."""
         return self._add(Fault("PENDING", _always(Pending())), times)
 
     # ------------------------------------------------------------ all further calls
 
     def then_hang(self) -> Self:
-        """Lose all further calls."""
+        """Drop all further calls, so that they time out."""
         return self._then(_HANG)
 
     def then_fail(self) -> Self:
@@ -121,7 +138,7 @@ class Script:
 
     def _add(self, fault: Fault, times: int) -> Self:
         if times < 1:
-            raise InvalidRequest(f"times: is {times}; allowed: at least 1")
+            raise InvalidRequest(f"times must be at least 1, got {times}")
         self._steps.extend([fault] * times)
         return self
 
@@ -172,4 +189,4 @@ _HANG = Fault("call lost", lambda call, deliver: wait_forever())
 
 def _require_not_negative(field: str, value: float) -> None:
     if not 0 <= value < float("inf"):
-        raise InvalidRequest(f"{field}: is {value}; allowed: at least 0")
+        raise InvalidRequest(f"{field} must be finite and at least 0, got {value}")

@@ -20,7 +20,7 @@ def folded_log() -> Iterator[None]:
         key = tuple(map(str, (record.msg, *values)))
         seen[key] += 1
         if seen[key] == REPEATS_SHOWN:
-            record.msg = f"{record.msg} (further repetitions are not logged)"
+            record.msg = f"{record.msg} (further occurrences are not logged)"
         return seen[key] <= REPEATS_SHOWN
 
     with contextlib.ExitStack() as stack:

@@ -20,7 +20,7 @@ START_TIMEOUT_S = 30.0
 
 
 class XidReused(AssertionError):
-    """A fence had a row of an xid before the environment first used that xid.
+    """A fence had a row for an xid before the environment first used that xid.
 
     The fence would return the stored result without running the handler. The environment refuses
     the call instead, and raises this error at the end of its block, where no view can catch it.

@@ -93,8 +93,12 @@ def simulate(
         checks: functions that check the business state after each run; see `assert_atomic`.
         probes: functions that read the writes of actions; see `Environment`.
 
-    Raises SimulationFailed, whose message has a command that reproduces the run. Raises
-    InvalidRequest for empty runs, or for a call inside a running event loop.
+    Returns:
+        The totals of all runs.
+
+    Raises:
+        SimulationFailed: a run fails. The message has a command that reproduces it.
+        InvalidRequest: there are no seeds or no transactions, or an event loop is already running.
 
     >>> def order(rng):
     ...     return [tcc("inventory.reserve", {"pieces": rng.randint(1, 20)})]
@@ -104,11 +108,12 @@ def simulate(
     """
     selected = _selected_seeds(seeds)
     if transactions < 1:
-        raise InvalidRequest(f"transactions: is {transactions}; allowed: at least 1")
+        raise InvalidRequest(f"transactions must be at least 1, got {transactions}")
     with contextlib.suppress(RuntimeError):
         asyncio.get_running_loop()
         raise InvalidRequest(
-            "simulate: each run needs its own event loop; allowed: a call from a plain function"
+            "simulate must be called from a sync function, "
+            "because each run needs its own event loop"
         )
     total = SimulationResult(0, 0, 0, 0, 0, 0.0)
     for seed in selected:
@@ -126,12 +131,12 @@ def _selected_seeds(seeds: int | Iterable[int]) -> Sequence[int]:
     """Return the seed of the environment variable, or the given ones."""
     override = os.environ.get(SEED_VARIABLE)
     if override and not override.isdecimal():
-        raise InvalidRequest(f"{SEED_VARIABLE}: is {override!r}; allowed: a whole number")
+        raise InvalidRequest(f"{SEED_VARIABLE} must be a whole number, got {override!r}")
     if override:
         return [int(override)]
     selected = range(1, seeds + 1) if isinstance(seeds, int) else list(seeds)
     if not selected:
-        raise InvalidRequest(f"seeds: is {seeds!r}, so nothing would run; allowed: at least one")
+        raise InvalidRequest(f"seeds must select at least one run, got {seeds!r}")
     return selected
 
 

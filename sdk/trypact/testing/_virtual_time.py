@@ -32,7 +32,7 @@ HANDLER_TIMEOUT_S = 30.0
 class HandlerTimeout(TrypactError):
     """A handler has run for 30 s of real time, during which virtual time stands still.
 
-    To test a call without an answer, replace the handler by a fault:
+    To test a call that never returns, inject a fault instead:
 
     >>> async with Environment([inventory]) as env:
     ...     script = env.faults("inventory.reserve", "try").then_hang()

@@ -235,4 +235,4 @@ async def test_invalid_row_and_unstorable_reason_fail_only_their_messages(
 
     states = [shop.state(topic).name for topic in ("invalid", "rejected", "good")]
     assert states == ["FAILED", "FAILED", "DELIVERED"]
-    assert "tag: is ' x'" in shop.row("invalid").last_error
+    assert "tag must not start or end with a space, got ' x'" in shop.row("invalid").last_error

@@ -70,7 +70,7 @@ def test_inbox_command_names_the_groups_when_its_group_has_no_messages(
 ) -> None:
     shown = run(engine, *command, group="shiping")
     assert shown.exit_code == NOT_FOUND
-    assert "the group 'shiping' has no messages; these have: shipping" in shown.stderr
+    assert "the group 'shiping' has no messages; groups with messages: shipping" in shown.stderr
 
 
 def test_inbox_retry_resets_dead_messages(engine: Engine) -> None:
@@ -110,7 +110,10 @@ def test_inbox_skip_closes_messages_in_any_open_state(engine: Engine) -> None:
         (("list", "--group", "a"), "Missing option '--database'"),
         (("list", "--group", "a", "--database", "sqlite://"), "no such table: trypact_inbox"),
         (("list", "--group", "a", "--database", "sqlite:///typo.db"), "typo.db does not exist"),
-        (("list", "--group", "a" * 65, "--database", "sqlite://"), "--group: "),
+        (
+            ("list", "--group", "a" * 65, "--database", "sqlite://"),
+            "--group must be at most 64 bytes",
+        ),
         (("retry", "--group", "a", "--database", "sqlite://"), "the ids of dead messages, or"),
         (("retry", "--group", "a", "--database", "sqlite://", "--all", "x"), "or --all"),
     ],

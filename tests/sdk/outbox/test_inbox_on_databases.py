@@ -308,7 +308,9 @@ def test_consumer_rejects_a_handler_that_does_not_match_its_engine(
 
     with pytest.raises(TypeError, match="async def"):
         Consumer(shop.engine, inbox, handle)
-    with pytest.raises(trypact.errors.InvalidRequest, match="group: is empty; allowed: 1 to 64"):
+    with pytest.raises(
+        trypact.errors.InvalidRequest, match="group must be 1 to 64 bytes long, got an empty"
+    ):
         Inbox("")
     with pytest.raises(
         trypact.errors.InvalidRequest, match=r"attempts_max must be between 1 and .*, got 0"

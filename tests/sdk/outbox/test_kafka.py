@@ -299,8 +299,9 @@ async def test_publisher_logs_the_cause_of_an_outage(caplog: pytest.LogCaptureFi
 async def test_publisher_rejects_a_topic_that_kafka_cannot_name() -> None:
     (result,) = await KafkaPublisher(NOWHERE).publish([Message("订单")])
     assert isinstance(result, Failed)
-    assert result.reason.startswith("topic: is '订单'; allowed in Kafka")
-    with pytest.raises(InvalidRequest, match="allowed in Kafka"):
+    assert result.reason.startswith("a Kafka topic must be")
+    assert result.reason.endswith("got '订单'")
+    with pytest.raises(InvalidRequest, match="a Kafka topic must be"):
         KafkaSubscription(NOWHERE, "^order.*", "mail")
 
 
@@ -320,7 +321,7 @@ async def test_publisher_rejects_a_topic_that_kafka_cannot_name() -> None:
     ],
 )
 def test_publisher_rejects_unsafe_settings(name: str, value: object) -> None:
-    with pytest.raises(InvalidRequest, match=f"settings: .*{name}"):
+    with pytest.raises(InvalidRequest, match=rf"setting.*{name}"):
         KafkaPublisher(NOWHERE | {name: value})
 
 
@@ -338,7 +339,7 @@ def test_publisher_rejects_unsafe_settings(name: str, value: object) -> None:
     ],
 )
 def test_subscription_rejects_unsafe_settings(name: str, value: object) -> None:
-    with pytest.raises(InvalidRequest, match=f"settings: .*{name}"):
+    with pytest.raises(InvalidRequest, match=rf"setting.*{name}"):
         KafkaSubscription(NOWHERE | {name: value}, TOPIC, "mail")
 
 

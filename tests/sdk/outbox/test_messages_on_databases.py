@@ -368,7 +368,7 @@ async def test_relay_cancels_a_publisher_after_its_timeout(shop: OutboxDatabase)
     shop.order("order.paid")
     shop.publisher.responding.clear()
     assert await shop.relay(publish_timeout=0.01).drain() == 1
-    assert "did not answer within 0.01 s" in shop.row("order.paid").last_error
+    assert "did not respond within 0.01 s" in shop.row("order.paid").last_error
 
 
 async def test_claim_excludes_other_relays_until_it_expires(shop: OutboxDatabase) -> None:
@@ -498,12 +498,15 @@ async def test_outbox_accepts_a_message_at_every_size_limit(shop: OutboxDatabase
 @pytest.mark.parametrize(
     ("fields", "complaint"),
     [
-        ({"topic": ""}, "topic: is empty; allowed: 1 to 129 bytes"),
-        ({"topic": "t" * 130}, "topic: is 130 bytes long; allowed: at most 129"),
-        ({"topic": "t", "key": "ü" * 65}, "key: is 130 bytes long; allowed: at most 128"),
-        ({"topic": "t", "id": "m1 "}, "id: is 'm1 '; allowed: no spaces at its ends"),
-        ({"topic": "t", "tag": 1}, "tag: is a int; allowed: a string"),
-        ({"topic": "t", "id": "a\0b"}, "id: is 'a\\\\x00b'; allowed: printable characters only"),
+        ({"topic": ""}, "topic must be 1 to 129 bytes long, got an empty string"),
+        ({"topic": "t" * 130}, "topic must be at most 129 bytes, got 130"),
+        ({"topic": "t", "key": "ü" * 65}, "key must be at most 128 bytes, got 130"),
+        ({"topic": "t", "id": "m1 "}, "id must not start or end with a space, got 'm1 '"),
+        ({"topic": "t", "tag": 1}, "tag must be a string, got int"),
+        (
+            {"topic": "t", "id": "a\0b"},
+            "id must contain only printable characters, got 'a\\\\x00b'",
+        ),
         (
             {"topic": "t", "payload": b"x" * 262_145},
             "payload of t must be at most 262144 bytes, got 262145",

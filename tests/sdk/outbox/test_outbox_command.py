@@ -103,10 +103,13 @@ def test_outbox_list_prints_a_note_to_stderr_when_empty(database: str) -> None:
     ("arguments", "complaint"),
     [
         (("list",), "Missing option '--database'"),
-        (("list", "--database", "nonsense"), "--database: Could not parse SQLAlchemy URL"),
+        (
+            ("list", "--database", "nonsense"),
+            "--database is not usable: Could not parse SQLAlchemy URL",
+        ),
         (("list", "--database", "sqlite:///:memory:"), "no such table: trypact_outbox"),
-        (("resend", "--database", "sqlite://"), "give the ids of failed messages, or --all"),
-        (("resend", "--database", "sqlite://", "--all", "x"), "give the ids"),
+        (("resend", "--database", "sqlite://"), "pass the ids of failed messages, or --all"),
+        (("resend", "--database", "sqlite://", "--all", "x"), "pass the ids"),
     ],
 )
 def test_outbox_command_reports_errors(arguments: tuple[str, ...], complaint: str) -> None:

@@ -246,10 +246,12 @@ async def test_redis_subscription_reads_the_fields_of_a_foreign_stream(
 
     assert (found.message.id, found.message.read()) == ("e1", fields)
     assert found.message.created_at == 0
-    with pytest.raises(trypact.errors.InvalidRequest, match="id: is missing"):
+    with pytest.raises(trypact.errors.InvalidRequest, match="the message has no id"):
         missing.message.read()
     for wrong in list[Any](["event", first_of]):
-        with pytest.raises(trypact.errors.InvalidRequest, match="allowed: a function"):
+        with pytest.raises(
+            trypact.errors.InvalidRequest, match="message_id must be a sync function"
+        ):
             subscribe("c", message_id=wrong)
 
 
@@ -318,7 +320,7 @@ async def test_jetstream_subscription_repeats_unacknowledged_messages(
         after_loss = await anext(deliveries)
         with pytest.raises(trypact.errors.InvalidRequest, match=r"reads 'receiving\.order\.paid'"):
             await anext(aiter(subscribe("order-paid")))
-        with pytest.raises(trypact.errors.InvalidRequest, match="is no NATS client"):
+        with pytest.raises(trypact.errors.InvalidRequest, match="must be a NATS client"):
             JetStreamSubscription(jetstream, TOPIC, "members")  # type: ignore[arg-type]
 
     assert (first.message, first.redelivered) == (message, False)
@@ -355,7 +357,7 @@ async def test_rabbitmq_subscription_returns_unacknowledged_messages_to_the_queu
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
-        ({"publisher_confirms": False}, "the channel has no confirmations"),
+        ({"publisher_confirms": False}, "the channel has no publisher confirms"),
         ({"on_return_raises": True}, "no queue of the exchange 'unbound' has a binding for"),
     ],
 )

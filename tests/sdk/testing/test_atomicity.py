@@ -183,7 +183,7 @@ async def test_assert_atomic_fails_when_a_probe_raises(ledger: Ledger) -> None:
 
 
 def test_environment_rejects_a_probe_of_an_unknown_action(ledger: Ledger) -> None:
-    with pytest.raises(InvalidRequest, match=r"allowed: ledger\.book"):
+    with pytest.raises(InvalidRequest, match=r"available actions: ledger\.book"):
         Environment([ledger.participant], probes={"ledger.boo": ledger.total})
 
 
@@ -204,7 +204,7 @@ async def test_conformance_rehearses_the_attempt_that_succeeds(warehouse: Wareho
     ("bug", "reported"),
     [
         ("", "1 not checked (external-effects)"),
-        ("ignores the key", "The handler repeated its external effect"),
+        ("ignores the key", "The external effect is not idempotent"),
         ("ignores an unknown Try", "Cancel did not undo an interrupted Try"),
     ],
 )

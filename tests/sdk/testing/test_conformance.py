@@ -193,7 +193,7 @@ async def test_conformance_logs_a_repeated_traceback_once(
 
     failed, *_, last, _, _ = str(raised.value).splitlines()
     assert failed.startswith("failed  duplicate-delivery")
-    assert last.startswith("not checked: repair the fault of duplicate-delivery first. Cases: conc")
+    assert last.startswith("not checked: fix the failure of duplicate-delivery first. Cases: conc")
     assert len(caplog.records) > 1
     assert [bool(record.exc_info) for record in caplog.records].count(True) == 1
 

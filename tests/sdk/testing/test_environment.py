@@ -366,7 +366,9 @@ async def test_handler_timeout_names_the_call(
 
 
 async def test_environment_errors_list_the_allowed_names(env: Environment) -> None:
-    with pytest.raises(trypact.errors.InvalidRequest, match=r"allowed: warehouse\.reserve"):
+    with pytest.raises(
+        trypact.errors.InvalidRequest, match=r"available actions: warehouse\.reserve"
+    ):
         env.faults("warehouse.reserv")
     with pytest.raises(trypact.errors.InvalidRequest, match="after-decision"):
         env.crash_at("after-lunch")

@@ -85,16 +85,16 @@ async def test_environment_coordinator_can_crash_while_a_handler_runs(
 def test_environment_rejects_two_participants_with_one_name(warehouse: Warehouse) -> None:
     twin = trypact.Participant("warehouse", fence=warehouse.participant.fence)
 
-    with pytest.raises(InvalidRequest, match="two are called 'warehouse'"):
+    with pytest.raises(InvalidRequest, match="unique names, got 'warehouse' twice"):
         Environment([warehouse.participant, twin])
 
 
 async def test_fault_script_rejects_an_operation_the_action_does_not_have(env: Environment) -> None:
-    with pytest.raises(InvalidRequest, match=r"'deliver'; allowed: try, confirm, cancel$"):
+    with pytest.raises(InvalidRequest, match=r"'deliver'; use one of try, confirm, cancel$"):
         env.faults("warehouse.reserve", "deliver")
-    with pytest.raises(InvalidRequest, match=r"'try'; allowed: deliver$"):
+    with pytest.raises(InvalidRequest, match=r"'try'; use one of deliver$"):
         env.faults("warehouse.notify", "try")
-    with pytest.raises(InvalidRequest, match="visit: is 0"):
+    with pytest.raises(InvalidRequest, match="visit must be at least 1, got 0"):
         env.crash_at("after-decision", visit=0)
 
 
@@ -239,7 +239,9 @@ async def test_environment_closes_when_a_participant_has_no_actions(
     idle = trypact.Participant("idle", fence=office.fences[0])
     env = Environment([idle])
 
-    with pytest.raises(InvalidRequest, match="participant idle was rejected: actions: has 0"):
+    with pytest.raises(
+        InvalidRequest, match=r"participant idle was rejected: actions must .* got 0"
+    ):
         await env.__aenter__()
 
     assert not structlog.is_configured()

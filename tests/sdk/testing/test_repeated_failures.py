@@ -89,7 +89,7 @@ async def test_environment_omits_repeated_lines_from_timeline_and_log(
     assert shown[-1].endswith(f"({last - 4} more omitted)")
     # The first attempt has a record of its own, with the traceback.
     assert len(caplog.messages) == 4
-    assert caplog.messages[-1].endswith("(further repetitions are not logged)")
+    assert caplog.messages[-1].endswith("(further occurrences are not logged)")
 
 
 async def test_assert_atomic_retries_a_stuck_branch_when_the_test_has_repaired_it(

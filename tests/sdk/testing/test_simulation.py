@@ -144,17 +144,17 @@ def has_all_messages(warehouse: Warehouse) -> bool:
 
 
 async def test_simulate_rejects_a_call_inside_an_event_loop() -> None:
-    with pytest.raises(InvalidRequest, match="a plain function"):
+    with pytest.raises(InvalidRequest, match="from a sync function"):
         run(CorrectFence, 1)
 
 
 def test_simulate_rejects_empty_runs_and_invalid_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(InvalidRequest, match="seeds: is 0, so nothing would run"):
+    with pytest.raises(InvalidRequest, match="seeds must select at least one run, got 0"):
         run(CorrectFence, 0)
-    with pytest.raises(InvalidRequest, match="transactions: is 0"):
+    with pytest.raises(InvalidRequest, match="transactions must be at least 1, got 0"):
         simulate(lambda: [stock_participant(CorrectFence())], an_order, transactions=0)
     monkeypatch.setenv("TRYPACT_SEED", "many")
-    with pytest.raises(InvalidRequest, match="TRYPACT_SEED: is 'many'"):
+    with pytest.raises(InvalidRequest, match="TRYPACT_SEED must be a whole number, got 'many'"):
         run(CorrectFence, 1)
 
 

@@ -43,13 +43,14 @@ async def connect_nats(
 ) -> Client:
     """Return a client of nats-py that reconnects after any outage, and logs its cause.
 
-    Waits until a server is available. The client leaves a server that has not answered for 6 s.
+    Waits until a server is available. The client disconnects from a server that has not responded
+    for 6 s.
 
     Args:
         servers: one or several URLs.
         tls: returns an `ssl.SSLContext`. It is called again after each failed attempt to connect,
             so that new certificate files take effect.
-        options: passed to `nats.connect`; they replace those of this function.
+        options: passed to `nats.connect`; they override this function's defaults.
     """
     for url in [servers] if isinstance(servers, str) else servers:
         require_url("servers", url)
@@ -66,7 +67,7 @@ async def connect_nats(
 
     async def on_disconnect() -> None:
         if client.is_reconnecting:
-            outage_log.warn("NATS", "the server has closed the connection or does not answer")
+            outage_log.warn("NATS", "the server has closed the connection or does not respond")
 
     own: dict[str, Any] = {**_OPTIONS, "error_cb": on_error, "disconnected_cb": on_disconnect}
     await client.connect(servers, tls=tls() if tls else None, **(own | options))
@@ -106,7 +107,7 @@ class JetStreamPublisher:
         try:
             await self._jetstream.publish(subject, message.payload, headers=headers)
         except NoStreamResponseError:
-            return Failed(f"no stream takes the subject {subject!r}; add one that does")
+            return Failed(f"no stream matches the subject {subject!r}; add one that does")
         except (ServerError, ServiceUnavailableError) as error:
             return Unknown(str(error))
         except (APIError, BadHeaderError, BadSubjectError, MaxPayloadError) as error:
@@ -130,8 +131,8 @@ class JetStreamSubscription(Subscription):
         prefix: the `prefix` of the `JetStreamPublisher`.
         idle: seconds until an unacknowledged message is delivered again; the `ack_wait` with which
             the durable consumer is created.
-        message_id: returns the id of a `Record` of another producer, or None for the default.
-        api_prefix: of the JetStream API; "$JS.hub.API" for the domain "hub".
+        message_id: returns the id of a `Record` from another producer, or None for the default.
+        api_prefix: the JetStream API prefix, such as "$JS.hub.API" for the domain "hub".
 
     >>> from trypact.outbox import connect_nats
     >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
@@ -157,7 +158,7 @@ class JetStreamSubscription(Subscription):
         api_prefix: str = "$JS.API",
     ) -> None:
         if not isinstance(connection, Client):
-            raise InvalidRequest("connection: is no NATS client; pass it without `.jetstream()`")
+            raise InvalidRequest("connection must be a NATS client; pass it without `.jetstream()`")
         require_number("idle", idle, 0.001, _DAY_S, "seconds")
         super().__init__(prefix + topic, message_id)
         self._connection = connection
@@ -214,7 +215,8 @@ class JetStreamSubscription(Subscription):
                 pull_subject = f"{self._api_prefix}.CONSUMER.MSG.NEXT.{info.stream_name}.{durable}"
                 if (other := info.config.filter_subject) != subject:
                     raise InvalidRequest(
-                        f"group: its consumer {durable!r} reads {other!r}; allowed: {subject!r}"
+                        f"the group's consumer {durable!r} must read {subject!r}, "
+                        f"but reads {other!r}; use another group"
                     )
                 with contextlib.suppress(TimeoutError):
                     while True:

@@ -76,36 +76,39 @@ _CONSUMER_DEFAULTS = {
 # "consumer", it is a setting of the broker.
 _CLASSIC_GROUP_DEFAULTS = {"session.timeout.ms": 10_000}
 
-# A setting -> the pattern of its allowed values, and the error's text after the value.
+# A setting -> the pattern of its allowed values, and the error's text after the setting's name.
 _Rules = Mapping[str, tuple[str, str]]
 _UNSET = "(?!)"
-_ALL_REPLICAS = ("all|-1", "so a confirmed message could be lost; allowed: 'all'")
-_OWN_TIMEOUT = (_UNSET, "but the publisher sets it; allowed: the argument `timeout`")
+_ALL_REPLICAS = ("all|-1", "must be 'all', or a confirmed message could be lost")
+_OWN_TIMEOUT = (_UNSET, "is set by the publisher; use the argument `timeout`")
 _RULES: _Rules = {
-    "default.topic.config": (_UNSET, "which hides settings; allowed: each of them by its name"),
-    "error_cb": (_UNSET, "but errors go to the logger 'trypact.outbox'; allowed: no callback"),
+    "default.topic.config": (_UNSET, "hides settings; pass each of them by its name"),
+    "error_cb": (_UNSET, "must not be set, because errors go to the logger 'trypact.outbox'"),
 }
 _PRODUCER_RULES: _Rules = {
     "acks": _ALL_REPLICAS,
     "request.required.acks": _ALL_REPLICAS,
     "delivery.timeout.ms": _OWN_TIMEOUT,
     "message.timeout.ms": _OWN_TIMEOUT,
-    "delivery.report.only.error": ("false|0", "so no message would be confirmed; allowed: False"),
-    "partitioner": ("(?!random).*", "so a key would lose its order; allowed: a hash of the key"),
-    "transactional.id": (_UNSET, "but the publisher uses no transactions; allowed: none"),
+    "delivery.report.only.error": ("false|0", "must be False, or no message would be confirmed"),
+    "partitioner": (
+        "(?!random).*",
+        "must hash the key, or the messages of a key would be reordered",
+    ),
+    "transactional.id": (_UNSET, "must not be set, because the publisher uses no transactions"),
 }
 _CONSUMER_RULES: _Rules = {
-    "auto.commit.interval.ms": ("(?!0$).*", "so no offset would be committed; allowed: 1 or more"),
+    "auto.commit.interval.ms": ("(?!0$).*", "must be at least 1, or no offset would be committed"),
     "auto.offset.reset": (
         "earliest|smallest|beginning",
-        "so a partition without a committed offset could lose messages; allowed: 'earliest'",
+        "must be 'earliest', or a partition without a committed offset could lose messages",
     ),
-    "enable.auto.commit": ("true|1", "so no offset would be committed; allowed: True"),
+    "enable.auto.commit": ("true|1", "must be True, or no offset would be committed"),
     "enable.auto.offset.store": (
         "false|0",
-        "so an offset could pass an unacknowledged message; allowed: False",
+        "must be False, or an offset could pass an unacknowledged message",
     ),
-    "group.id": (_UNSET, "but the subscription sets it; allowed: the argument `group`"),
+    "group.id": (_UNSET, "is set by the subscription; use the argument `group`"),
 }
 
 
@@ -115,23 +118,23 @@ def _check_settings(settings: Mapping[str, Any], rules: _Rules) -> None:
     if "@" in str(servers):
         # librdkafka would log the password as a part of the host name.
         raise InvalidRequest(
-            "settings: 'bootstrap.servers' has a user or a password; allowed: HOST:PORT of "
-            "brokers, with the settings 'sasl.username' and 'sasl.password'"
+            "'bootstrap.servers' must not contain a user or a password; list the brokers as "
+            "HOST:PORT, and use the settings 'sasl.username' and 'sasl.password'"
         )
     if not servers:
-        raise InvalidRequest("settings: has no 'bootstrap.servers'; allowed: HOST:PORT of brokers")
+        raise InvalidRequest("settings must include 'bootstrap.servers', the brokers' HOST:PORT")
     for name, value in settings.items():
         # librdkafka accepts the settings of a topic with this prefix too.
         allowed, advice = {**_RULES, **rules}.get(name.removeprefix("topic."), ("", ""))
         if allowed and not re.fullmatch(allowed, str(value), re.IGNORECASE):
-            raise InvalidRequest(f"settings: {name} is {value!r}, {advice}")
+            raise InvalidRequest(f"the setting {name} {advice} (got {value!r})")
 
 
 def _kafka_topic(topic: str, prefix: str) -> str:
     """Return Kafka's name of a topic. Raises InvalidRequest."""
     if not re.fullmatch("[A-Za-z0-9._-]{1,249}", name := prefix + topic):
         raise InvalidRequest(
-            f"topic: is {name!r}; allowed in Kafka: 1 to 249 ASCII letters, digits, '.', '_' or '-'"
+            f"a Kafka topic must be 1 to 249 ASCII letters, digits, '.', '_' or '-', got {name!r}"
         )
     return name
 
@@ -155,7 +158,7 @@ class _Clients(Generic[ClientT]):
         try:
             client = self._kind({"logger": self, **self._settings, "error_cb": self.report})
         except KafkaException as error:
-            raise InvalidRequest(f"settings: {error.args[0].str()}") from None
+            raise InvalidRequest(f"invalid Kafka settings: {error.args[0].str()}") from None
         self._is_broken, self._loaded_files = False, files
         return client
 
@@ -174,7 +177,7 @@ class _Clients(Generic[ClientT]):
     def log(self, level: int, template: str, facility: str, *texts: str) -> None:
         """Receive librdkafka's log, which has several lines a second during an outage."""
         if facility == "REQTMOUT":
-            self.warn("a broker does not answer")
+            self.warn("a broker does not respond")
         # `report` receives the causes of failed connections.
         elif facility != "FAIL":
             logging.getLogger("confluent_kafka").log(level, template, facility, *texts)
@@ -239,13 +242,13 @@ async def _wait(futures: Sequence[Future[Any]], seconds: float) -> None:
 class KafkaPublisher:
     """Publishes each message to the Kafka topic of its name. The key selects the partition.
 
-    A message is delivered when all replicas in sync have it. A message for a missing topic is
+    A message is delivered when all in-sync replicas have it. A message for a missing topic is
     rejected. The connections are closed when the publisher is garbage-collected.
 
     Args:
-        settings: of librdkafka, with "bootstrap.servers". The files of TLS are read again when a
+        settings: librdkafka settings, including "bootstrap.servers". TLS files are reloaded when a
             certificate changes.
-        prefix: precedes each topic in Kafka.
+        prefix: a prefix for each topic name in Kafka.
         timeout: seconds to wait for the confirmation of a message.
 
     Raises InvalidRequest for an invalid setting, and for one that could lose or reorder messages,
@@ -293,7 +296,7 @@ class KafkaPublisher:
         except KafkaException as error:
             report.set_result(_result(error.args[0], topic))
         except BufferError:
-            report.set_result(Unknown("the queue of Kafka's client is full"))
+            report.set_result(Unknown("the Kafka client's queue is full"))
         return report
 
 
@@ -453,13 +456,13 @@ class KafkaSubscription(Subscription):
     unacknowledged one. A new group starts at the beginning of the topic.
 
     Args:
-        settings: of librdkafka, as for `KafkaPublisher`.
+        settings: librdkafka settings, as for `KafkaPublisher`.
         topic: the topic of the messages to receive.
         group: the name of the consumer group. Use one for each topic, because a rebalance of a
             group waits for the running handlers of all its members.
         prefix: the `prefix` of the `KafkaPublisher`.
         idle: seconds after which an unacknowledged message is delivered again.
-        message_id: returns the id of a `Record` of another producer, or None for the default.
+        message_id: returns the id of a `Record` from another producer, or None for the default.
 
     Raises InvalidRequest for an invalid setting, and for one that could lose messages, such as
     `auto.offset.reset=latest`.
@@ -486,7 +489,7 @@ class KafkaSubscription(Subscription):
         require_number("idle", idle, 0, _DAY_S, "seconds")
         _check_settings(settings, _CONSUMER_RULES)
         if not group:
-            raise InvalidRequest("group: is empty; allowed: the name of a consumer group")
+            raise InvalidRequest("group must not be empty; pass the name of a consumer group")
         self._topic = _kafka_topic(topic, prefix)
         super().__init__(self._topic, message_id)
         self._unprefixed = topic

@@ -46,20 +46,20 @@ _OPTIONS = {"heartbeat": 2, "reconnect_interval": 1, "timeout": 3}
 async def connect_rabbitmq(url: str, **options: Any) -> "AbstractRobustConnection":
     """Return a connection of aio-pika that reconnects after any outage, and logs its cause.
 
-    The connection leaves a server that has not answered for 5 s. RabbitMQ closes it if the event
+    It disconnects from a server that has not responded for 5 s. RabbitMQ closes it if the event
     loop is blocked for 4 s; a larger `heartbeat` lengthens both times.
 
     Args:
         url: such as "amqps://HOST/?cafile=ca.pem". Its files are read again for each attempt.
-        options: passed to `aio_pika.connect_robust`. They and the parameters of the URL replace
-            those of this function. With `fail_fast=0`, the first attempt is retried too.
+        options: passed to `aio_pika.connect_robust`. They and the parameters of the URL override
+            this function's defaults. With `fail_fast=0`, the first attempt is retried too.
     """
     require_url("url", url)
     given = parse_qs(urlsplit(url).query)
     if "password" in given:
         # aio-pika would ignore the parameter, and log it.
         raise InvalidRequest(
-            "url: has the parameter 'password'; allowed: amqp://USER:PASSWORD@HOST"
+            "url must not have the parameter 'password'; use amqp://USER:PASSWORD@HOST"
         )
     own: dict[str, Any] = {name: value for name, value in _OPTIONS.items() if name not in given}
     connection: AbstractRobustConnection = await aio_pika.connect_robust(url, **(own | options))
@@ -69,7 +69,7 @@ async def connect_rabbitmq(url: str, **options: Any) -> "AbstractRobustConnectio
         if not connection.close_called:
             is_silent = isinstance(error, asyncio.CancelledError)
             cause = (
-                "the server does not answer" if is_silent else f"{type(error).__name__}: {error}"
+                "the server does not respond" if is_silent else f"{type(error).__name__}: {error}"
             )
             outage_log.warn("the connection to RabbitMQ is closed", cause)
 
@@ -137,7 +137,9 @@ class RabbitPublisher:
         except CONNECTION_EXCEPTIONS as error:
             return Unknown(f"{type(error).__name__}: {error}")
         if confirmation is None:
-            return Failed("the channel has no confirmations; allowed: publisher_confirms=True")
+            return Failed(
+                "the channel has no publisher confirms; open it with publisher_confirms=True"
+            )
         # An unroutable message is an exception or a result, depending on the channel's options.
         if isinstance(confirmation, DeliveredMessage):
             return self._unroutable(message)
@@ -158,7 +160,7 @@ def _lost_connection_as_error() -> Iterator[None]:
     except asyncio.CancelledError:
         if (task := asyncio.current_task()) is None or task.cancelling():
             raise
-        raise ConnectionError("RabbitMQ does not answer") from None
+        raise ConnectionError("RabbitMQ does not respond") from None
 
 
 def _outgoing(message: Message) -> aio_pika.Message:
@@ -178,7 +180,7 @@ class RabbitSubscription(Subscription):
         queue: a durable queue of aio-pika. The `prefetch_count` of its channel limits the
             unacknowledged messages.
         idle: seconds after which an unacknowledged message returns to the queue.
-        message_id: returns the id of a `Record` of another producer, or None for the default.
+        message_id: returns the id of a `Record` from another producer, or None for the default.
 
         >>> from trypact.outbox import connect_rabbitmq
         >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:

@@ -153,7 +153,7 @@ def router_of(redis: Redis | RedisCluster) -> Router:
     """Return the router for a client. Raises TypeError unless it is a client of `redis.asyncio`."""
     if not iscoroutinefunction(getattr(redis, "execute_command", None)):
         kind = f"{type(redis).__module__}.{type(redis).__name__}"
-        raise TypeError(f"redis: is a {kind}; allowed: a client of redis.asyncio")
+        raise TypeError(f"redis must be a redis.asyncio client, got {kind}")
     return _ClusterRouter(redis) if isinstance(redis, RedisCluster) else Router(redis)
 
 

@@ -80,7 +80,7 @@ class RedisPublisher:
     """Adds each message once to the stream of its topic.
 
     Args:
-        redis: a client of `redis.asyncio`: a `Redis`, a Sentinel's master or a `RedisCluster`.
+        redis: a `redis.asyncio` client: a `Redis`, a Sentinel's master or a `RedisCluster`.
         prefix: the prefix of all keys in Redis.
         duplicate_window: seconds during which a message id is not added again. Make it longer than
             the longest outage of a relay; the maximum is a year.
@@ -198,7 +198,7 @@ class RedisSubscription(Subscription):
             needed to handle a whole batch.
         batch_size: entries to fetch at a time, at most 1 000.
         stream: the key of the stream, if another producer has named it.
-        message_id: returns the id of a `Record` of another producer, or None for the default.
+        message_id: returns the id of a `Record` from another producer, or None for the default.
 
         >>> from redis.asyncio import Redis
         >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
@@ -225,7 +225,9 @@ class RedisSubscription(Subscription):
     ) -> None:
         self._router = router_of(redis)
         if redis.get_connection_kwargs().get("decode_responses"):
-            raise InvalidRequest("redis: decodes responses; allowed: decode_responses=False")
+            raise InvalidRequest(
+                "redis must not decode responses; create it with decode_responses=False"
+            )
         require_number("idle", idle, 0, DAY_S, "seconds")
         require_number("batch_size", batch_size, 1, 1_000)
         super().__init__(prefix.removeprefix("trypact:") + topic, message_id)

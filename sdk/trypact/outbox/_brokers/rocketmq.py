@@ -92,8 +92,8 @@ def rocketmq_topic(topic: str, prefix: str = "") -> str:
     name = (prefix + topic).replace("-", "%2D").replace(".", "-")
     if "%" in prefix + topic or not re.fullmatch("[A-Za-z0-9%_-]{1,127}", name):
         raise InvalidRequest(
-            f"topic: is {prefix + topic!r}; allowed in RocketMQ: 1 to 127 ASCII letters, digits,"
-            " '.', '_' or '-', which counts as three"
+            "a RocketMQ topic must be 1 to 127 ASCII letters, digits, '.', "
+            f"'_' or '-' (which counts as three), got {prefix + topic!r}"
         )
     return name
 
@@ -123,7 +123,8 @@ class RocketMqConnection:
         address: HOST:PORT of a proxy's gRPC port, which is 8081 by default.
         access_key: the user, if the server requires one.
         secret_key: the user's password.
-        namespace: of topics and groups; for a server that is shared by several installations.
+        namespace: the namespace of topics and groups, for a server that is shared by several
+            installations.
         ca: enables TLS. The PEM file of the trusted authorities, which is read again after an
             error, or "system".
 
@@ -142,8 +143,8 @@ class RocketMqConnection:
         found = re.fullmatch(r"[A-Za-z0-9._-]+:([0-9]{1,5})", address)
         if not found or not 0 < int(found[1]) < 1 << 16:
             raise InvalidRequest(
-                f"address: is {hide_secrets(address)!r}; allowed: HOST:PORT, such "
-                "as '127.0.0.1:8081'"
+                "address must be HOST:PORT, such as '127.0.0.1:8081', "
+                f"got {hide_secrets(address)!r}"
             )
         credentials = apache.Credentials(access_key, secret_key)
         self._configuration = apache.ClientConfiguration(address, credentials, namespace)
@@ -244,7 +245,7 @@ def _as_call_failed(channel: AsyncChannel) -> Iterator[None]:
     except (grpc.aio.AioRpcError, TimeoutError) as error:
         if isinstance(error, TimeoutError) or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             channel.reconnect()
-            raise _CallFailed("RocketMQ does not answer") from None
+            raise _CallFailed("RocketMQ does not respond") from None
         raise _CallFailed(f"{error.code().name}: {error.details()}") from None
 
 
@@ -256,8 +257,8 @@ class RocketMqPublisher:
     it, as durably as its `flushDiskType` and its replication demand.
 
     Args:
-        connection: to the cluster.
-        prefix: precedes each topic.
+        connection: the connection to the cluster.
+        prefix: a prefix for each topic name.
         timeout: seconds to wait for each response.
 
         >>> async with RocketMqConnection("127.0.0.1:8081") as connection:
@@ -306,8 +307,8 @@ class RocketMqPublisher:
             outgoing.system_properties.message_group = group
         elif message.key:
             return Failed(
-                f"the topic {queue.topic.name!r} has the type NORMAL, so a key would lose its"
-                " order; allowed: the type FIFO, or messages without a key"
+                f"the topic {queue.topic.name!r} has the type NORMAL, so the messages of a key"
+                " would be reordered; use a FIFO topic, or messages without a key"
             )
         request = apache.service.SendMessageRequest(messages=[outgoing])
         try:
@@ -428,8 +429,8 @@ class _Reader:
             is_fifo = apache.definitions.FIFO in queue.accept_message_types
             if is_fifo and not reply.settings.subscription.fifo:
                 raise _CallFailed(
-                    f"the group {self._group.name!r} is missing or not ordered, so a key would lose"
-                    " its order; create it with `mqadmin updateSubGroup -o true`"
+                    f"the group {self._group.name!r} is missing or not ordered, so the messages of "
+                    "a key would be reordered; create it with `mqadmin updateSubGroup -o true`"
                 )
             yield heartbeat
 
@@ -482,21 +483,21 @@ class RocketMqSubscription(Subscription):
     """An endless iterator over the messages of a topic, for one consumer of a group.
 
     In a FIFO topic, the later messages of a queue wait for an unacknowledged one. After the group's
-    `retryMaxTimes` repetitions, RocketMQ moves a message to its dead letter queue. A new group may
+    `retryMaxTimes` retries, RocketMQ moves a message to its dead letter queue. A new group may
     start at the end of the topic.
 
     Args:
-        connection: to the cluster.
+        connection: the connection to the cluster.
         topic: the topic of the messages to receive.
         group: the name of a consumer group of this topic only. For a FIFO topic, the subscription
             logs a warning and waits until the group is ordered (`consumeMessageOrderly`).
         prefix: the `prefix` of the `RocketMqPublisher`.
         idle: seconds after which an unacknowledged message is delivered again, at least 10.
-        message_id: returns the id of a `Record` of another producer, or None for the default. The
+        message_id: returns the id of a `Record` from another producer, or None for the default. The
             record's headers include `rocketmq.message_id`, and `rocketmq.keys` and `rocketmq.tag`
             if the producer has set them.
 
-    Raises InvalidRequest for a topic or a group that RocketMQ cannot name.
+    Raises InvalidRequest for a topic or a group name that is not valid in RocketMQ.
 
     >>> async with RocketMqConnection("127.0.0.1:8081") as connection:
     ...     _ = await RocketMqPublisher(connection).publish([Message("order.lost", 17)])
@@ -520,7 +521,7 @@ class RocketMqSubscription(Subscription):
         require_number("idle", idle, _IDLE_MIN_S, _DAY_S / 2, "seconds")
         if not re.fullmatch("[A-Za-z0-9%_-]{1,120}", group):
             raise InvalidRequest(
-                f"group: is {group!r}; allowed: 1 to 120 ASCII letters, digits, '%', '_' or '-'"
+                f"group must be 1 to 120 ASCII letters, digits, '%', '_' or '-', got {group!r}"
             )
         super().__init__(prefix + topic, message_id)
         self._unprefixed = topic

@@ -62,7 +62,8 @@ async def conformance(
             branches that change the same rows can show a lost update, and only a stock that is
             exhausted within 200 Tries can show overselling.
         refused_payload: a payload that the action refuses, or a function that returns it.
-        pending_payload: the same for a payload whose Try returns PENDING, which is then declined.
+        pending_payload: a payload whose Try returns PENDING, or a function that returns it. The
+            suite then declines that Try.
         metadata: the metadata of each call, for example its tenant.
         shared_results: the results of earlier steps by branch id, for `Call.result_of`.
         probe: reads the business state as any comparable value; async, or sync on a thread.
@@ -72,8 +73,12 @@ async def conformance(
             declares itself.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
 
-    Raises NotConformant, whose message is the report, if a case fails or if it is not checked
-    and has no waiver. Raises InvalidRequest for an unknown action.
+    Returns:
+        The report, with the result of each case.
+
+    Raises:
+        NotConformant: a case fails, or is neither checked nor waived. The message is the report.
+        InvalidRequest: the action is unknown.
 
     >>> waive = ["probe", "refused-payload", "restart"]
     >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, waive=waive)
@@ -124,8 +129,8 @@ def _served(participant: Participant, action: str | None) -> tuple[str, Sequence
     if action is None and len(served) == 1:
         (action,) = served
     if action is None or action not in served:
-        allowed = ", ".join(served) or "none"
-        raise InvalidRequest(f"action: {action!r} is not served; allowed: {allowed}")
+        names = ", ".join(served) or "none"
+        raise InvalidRequest(f"action {action!r} is not served; available actions: {names}")
     return action, served[action]
 
 
@@ -178,7 +183,7 @@ async def _describe(target: Target, subject: ActionUnderTest) -> Description:
 async def _run(case: Case, run: CaseRun) -> CaseResult:
     result = partial(CaseResult, case.name, run.subject.kind, case.description)
     if failed := run.findings.failed_prerequisite:
-        return result(CaseStatus.NOT_CHECKED, f"repair the fault of {failed} first")
+        return result(CaseStatus.NOT_CHECKED, f"fix the failure of {failed} first")
     try:
         case.require(run.subject)
         await case.run(run)

@@ -36,7 +36,7 @@ _DECLARED_PLACES_MAX = 30
 
 ROUNDED = (
     "The action accepts an amount with more decimal places than its database keeps, so a Cancel "
-    "can return another amount than its Try has taken. Declare the scale of the column with "
+    "can return a different amount than its Try took. Declare the scale of the column with "
     "`Places` in Python, and refuse further places in the Try in other languages. The probe must "
     "read all places."
 )

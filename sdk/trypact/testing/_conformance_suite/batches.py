@@ -39,8 +39,8 @@ KEEPS_WRITES = (
     "refused a call; see docs/reference/http.md#refusals-in-a-batch."
 )
 WRONG_ORDER = (
-    "A call in a batch has got the answer of another call. A batch handler must return one result "
-    "for each call in the order of `calls`, even if it processes them in another order."
+    "A call in a batch received the response of another call. A batch handler must return one "
+    "result for each call in the order of `calls`, even if it processes them in another order."
 )
 NO_BATCH_OVER_HTTP = (
     "in Python, calls over HTTP form a batch only by chance; run this case over gRPC, or with "
@@ -101,7 +101,7 @@ class _Sender:
 
 
 async def duplicates_in_batch(case: CaseRun) -> None:
-    """A duplicate in a batch gets its first answer, and has no further effect."""
+    """A duplicate in a batch gets the original response, and has no further effect."""
     effect = "A duplicate in a batch had an effect."
     repeated, other = case.branch("repeated"), case.branch("other")
     operation = _first_operation(case.subject.kind)
@@ -124,7 +124,7 @@ async def _repeat_beside(
     first = await case.call_until_final(operation, repeated)
     second, _ = (await case.call_together(operation, [repeated, other])).answers
     if isinstance(second, Ok | Refused) and second != first:
-        raise Failed("A duplicate in a batch must get the answer of its first call.")
+        raise Failed("A duplicate in a batch must get the same response as the original call.")
 
 
 async def late_tries_in_batch(case: CaseRun) -> None:
@@ -176,7 +176,7 @@ async def refusals_in_batch(case: CaseRun) -> None:
         raise NotApplicable(NO_BATCH_OVER_HTTP)
     sender = _Sender(case)
     if not await _is_restored_alone(case, sender, [], 1):
-        raise NotApplicable("supply a probe that a lone refused call does not change")
+        raise NotApplicable("supply a probe that a single refused call does not change")
     # Nothing undoes an accepted delivery, or a step without a compensation.
     is_undone = await _is_restored_alone(case, sender, [0], 2) and sender.operation is Operation.TRY
     for _ in range(ATTEMPTS_MAX):
@@ -266,7 +266,7 @@ async def results_in_batch(case: CaseRun) -> None:
     if exchanges == EXCHANGES_MIN:
         raise Failed(WRONG_ORDER)
     if exchanges:
-        raise NotChecked("the results of a batch were exchanged only at times", _RESULTS)
+        raise NotChecked("the results of a batch were swapped only intermittently", _RESULTS)
 
 
 class _Pair:
@@ -283,7 +283,7 @@ class _Pair:
         if len(set(expected)) == 1 or None in expected or await self._alone(step=-1) != expected:
             raise NotChecked(
                 "the results do not show to which call they belong; supply a function for the "
-                "payload, so that each call has another result that its payload determines",
+                "payload, so that each call has a different result that its payload determines",
                 _RESULTS,
             )
         for step in (1, -1):
@@ -292,7 +292,9 @@ class _Pair:
                 self._case.trace[:] = [f"the results are {expected} alone, and {results} together"]
                 return True
             if results != expected:
-                raise NotChecked("the results in a batch are not those of lone calls", _RESULTS)
+                raise NotChecked(
+                    "the results in a batch differ from those of single calls", _RESULTS
+                )
         return False
 
     async def _alone(self, step: int) -> list[bytes | None]:

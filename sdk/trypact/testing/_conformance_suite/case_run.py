@@ -55,7 +55,7 @@ REFUSAL_ATTEMPTS = 3
 CALLS_PER_SLOW_COMMIT = 4
 # The failures with which a participant can report an error of its fence after the handler.
 _ROLLED_BACK = (Failure.PARTICIPANT_ERROR, Failure.HANDLER_FAILED, Failure.DATABASE_UNAVAILABLE)
-_NOT_IDEMPOTENT = "The handler repeated its external effect. Use `effect.key` or `effect.state`."
+_NOT_IDEMPOTENT = "The external effect is not idempotent. Use `effect.key` or `effect.state`."
 
 NO_PROBE = "supply a probe that reads the data of the handlers"
 
@@ -499,7 +499,9 @@ class CaseRun:
                 return
             is_answered = is_answered or not is_unanswered(answer)
         if not is_answered:
-            raise Failed(f"{operation.value.capitalize()} got no answer, so it may have succeeded.")
+            raise Failed(
+                f"{operation.value.capitalize()} got no response, so it may have succeeded."
+            )
 
     def require_visible(self, *operations: Operation) -> None:
         """Raise NotChecked unless the probe shows the effects of these operations.

@@ -49,9 +49,7 @@ _RECENT_US, _CLOCK_DIFFERENCE_US = 600_000_000, 1_000_000
 _PAGES_MAX = 10_000
 
 # Why a repeated or reordered operation must succeed; shown when it is refused.
-RETRY_MUST = (
-    "The coordinator repeats a call when the reply is lost, so the repetition must succeed."
-)
+RETRY_MUST = "The coordinator retries a call when the reply is lost, so the retry must succeed."
 CONCURRENT_TRY_MUST = f"{RETRY_MUST} If both calls were refused: {TRY_MUST}"
 EMPTY_CANCEL_MUST = "Cancel must succeed without a Try: the call of the Try may have been lost."
 # Why an operation must not succeed.
@@ -162,37 +160,39 @@ async def try_and_confirm(case: CaseRun) -> None:
 
 
 async def duplicate_try(case: CaseRun) -> None:
-    """A repeated Try returns the first result and has no further effect."""
+    """A duplicate Try returns the first result and has no further effect."""
     branch, before = case.branch(), await case.business_state()
     first = await case.expect_ok(TRY, branch, TRY_MUST)
     tried = await case.business_state()
     again = await case.expect_ok(TRY, branch, RETRY_MUST)
-    case.expect_equal([first, again], "The repeated Try returned another result than the first.")
-    await case.expect_state(tried, "The repeated Try had an effect of its own.")
+    case.expect_equal(
+        [first, again], "The duplicate Try returned a different result than the first."
+    )
+    await case.expect_state(tried, "The duplicate Try had an effect of its own.")
     await case.expect_ok(CANCEL, branch, CANCEL_MUST)
     await case.expect_state(before, "After two Tries, Cancel did not undo all their effects.")
 
 
 async def duplicate_confirm(case: CaseRun) -> None:
-    """A repeated Confirm succeeds and has no further effect."""
+    """A duplicate Confirm succeeds and has no further effect."""
     branch = await _tried(case)
     await case.expect_ok(CONFIRM, branch, CONFIRM_MUST)
     confirmed = await case.business_state()
     await case.expect_ok(CONFIRM, branch, RETRY_MUST)
-    await case.expect_state(confirmed, "The repeated Confirm had an effect of its own.")
+    await case.expect_state(confirmed, "The duplicate Confirm had an effect of its own.")
 
 
 async def duplicate_cancel(case: CaseRun) -> None:
-    """A repeated Cancel succeeds and has no further effect."""
+    """A duplicate Cancel succeeds and has no further effect."""
     before = await case.business_state()
     branch = await _tried(case)
     for _ in range(2):
         await case.expect_ok(CANCEL, branch, RETRY_MUST)
-    await case.expect_state(before, "The repeated Cancel had an effect of its own.")
+    await case.expect_state(before, "The duplicate Cancel had an effect of its own.")
 
 
 async def try_after_confirm(case: CaseRun) -> None:
-    """A Try repeated after its Confirm has no effect and no other result."""
+    """A duplicate Try after its Confirm has no effect and returns the same result."""
     branch = case.branch()
     first = await case.expect_ok(TRY, branch, TRY_MUST)
     await case.expect_ok(CONFIRM, branch, CONFIRM_MUST)
@@ -200,20 +200,20 @@ async def try_after_confirm(case: CaseRun) -> None:
     again = await case.call_until_final(TRY, branch)
     if isinstance(again, Ok):
         results = [first, again.result]
-        case.expect_equal(results, "The late Try returned another result than the first.")
+        case.expect_equal(results, "The late Try returned a different result than the first.")
     await case.expect_state(confirmed, "The late Try had an effect of its own.")
 
 
 async def duplicate_delivery(case: CaseRun) -> None:
-    """A repeated delivery returns the first result and has no further effect."""
+    """A duplicate delivery returns the first result and has no further effect."""
     branch = case.branch()
     first = await case.expect_ok(DELIVER, branch, DELIVER_MUST)
     delivered = await case.business_state()
     again = await case.expect_ok(DELIVER, branch, RETRY_MUST)
     case.expect_equal(
-        [first, again], "The repeated delivery returned another result than the first."
+        [first, again], "The duplicate delivery returned a different result than the first."
     )
-    await case.expect_state(delivered, "The repeated delivery had an effect of its own.")
+    await case.expect_state(delivered, "The duplicate delivery had an effect of its own.")
 
 
 # ---------------------------------------------------------------- reordered calls
@@ -391,7 +391,9 @@ async def repeated_refusal(case: CaseRun) -> None:
         if not isinstance(answer, Refused):
             raise Failed("Try succeeded. Pass a refused payload that this action refuses.")
         reasons.append(answer.reason.encode())
-    case.expect_equal(reasons, "The repeated Try was refused with another reason than the first.")
+    case.expect_equal(
+        reasons, "The duplicate Try was refused with a different reason than the first."
+    )
     await case.expect_state(before, "A refused Try had an effect.")
     await case.expect_ok(
         CANCEL, branch, "Cancel must succeed after a refusal: its reply may have been lost."
@@ -432,7 +434,9 @@ async def crash_between_calls(case: CaseRun) -> None:
     first = await case.expect_ok(TRY, branch, TRY_MUST)
     await case.restart()
     again = await case.expect_ok(TRY, branch, "It had succeeded before the crash.")
-    case.expect_equal([first, again], "The repeated Try returned another result after the crash.")
+    case.expect_equal(
+        [first, again], "The duplicate Try returned a different result after the crash."
+    )
     await case.expect_ok(CANCEL, branch, CANCEL_MUST)
     await case.restart()
     await case.expect_not_ok(
@@ -455,16 +459,16 @@ async def crash_after_confirm(case: CaseRun) -> None:
 
 
 async def crash_after_delivery(case: CaseRun) -> None:
-    """A delivery repeated after a crash has no further effect."""
+    """A duplicate delivery after a crash has no further effect."""
     branch = case.branch()
     first = await case.expect_ok(DELIVER, branch, DELIVER_MUST)
     delivered = await case.business_state()
     await case.restart()
     again = await case.expect_ok(DELIVER, branch, RETRY_MUST)
     case.expect_equal(
-        [first, again], "The repeated delivery returned another result after the crash."
+        [first, again], "The duplicate delivery returned a different result after the crash."
     )
-    await case.expect_state(delivered, "The repeated delivery had an effect after the crash.")
+    await case.expect_state(delivered, "The duplicate delivery had an effect after the crash.")
 
 
 # ---------------------------------------------------------------- inspection
@@ -558,7 +562,7 @@ async def skip_branch(case: CaseRun) -> None:
     skipped = case.branch("skipped")
     for late in (TRY, CANCEL) if operation is CANCEL else (DELIVER, DELIVER):
         if await case.skip(operation, skipped) != SkippedRow(True, FenceStatus.MISSING):
-            raise Failed("A skip and its repetition must close the row, and report it as MISSING.")
+            raise Failed("A skip and its retry must close the row, and report it as MISSING.")
         answer = await case.call_until_final(late, skipped, or_pending=True)
         if not (isinstance(answer, Refused) and answer.reason.startswith("BRANCH_SKIPPED")):
             raise Failed(

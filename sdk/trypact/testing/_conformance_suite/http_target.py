@@ -143,7 +143,7 @@ class HttpTarget:
                 except asyncio.IncompleteReadError as complete:
                     content = complete.partial
         except TimeoutError:
-            return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+            return Unknown(f"no response within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
         except aiohttp.ClientError as error:
             return Unknown(f"{type(error).__name__}: {error}", Failure.UNREACHABLE)
         return http_wire.Response.of(response.status, response.headers, content)

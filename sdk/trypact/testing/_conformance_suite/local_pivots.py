@@ -22,7 +22,7 @@ from trypact.testing._conformance_suite.cases import CANCEL, RETRY_MUST, TRY, Ca
 from trypact.testing._conformance_suite.overlap import Overlap
 
 _SPENT_TWICE = (
-    "The action accepts a payload only once in turn, but two concurrent transactions both "
+    "The action accepts a payload only once in sequence, but two concurrent transactions both "
     "succeeded with it, so a cart or a coupon can be used twice. Put the condition into the DELETE "
     "or UPDATE and check the number of its rows, or read the rows with SELECT ... FOR UPDATE."
 )
@@ -45,7 +45,9 @@ async def _check_duplicate(case: CaseRun, *, after_crash: bool) -> None:
     if after_crash:
         await case.restart()
     again = await case.expect_ok(TRY, branch, RETRY_MUST)
-    case.expect_equal([first, again], "The duplicate Try returned another result than the first.")
+    case.expect_equal(
+        [first, again], "The duplicate Try returned a different result than the first."
+    )
     await case.expect_state(committed, "The duplicate Try had an effect of its own.")
 
 
@@ -87,8 +89,8 @@ async def double_spending(case: CaseRun) -> None:
     await case.begin(spent)
     if isinstance(await case.call_until_final(TRY, spent.with_new_xid("again")), Ok):
         raise NotApplicable(
-            "two transactions in turn succeeded with one payload; if it names a cart or a coupon "
-            "for a single use, the handler must refuse the second"
+            "two sequential transactions succeeded with one payload; if it names a cart or a "
+            "coupon for a single use, the handler must refuse the second"
         )
     overlap = Overlap(case, TRY, spent)
     while overlap.needs_pair:

@@ -198,7 +198,7 @@ def _judge_counts(case: CaseRun, overlap: Overlap, changes: Sequence[_Change]) -
         for (calls, before, after), count in zip(rounds, counts, strict=True):
             if count in range(1, calls):
                 case.trace[:] = [
-                    f"{calls} concurrent calls changed a number as much as {int(count)} in turn",
+                    f"{calls} concurrent calls had the effect of {int(count)} sequential calls",
                     f"the business state was {before!r} and is {after!r}",
                 ]
                 raise Failed(LOST_UPDATE)

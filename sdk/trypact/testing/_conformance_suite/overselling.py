@@ -162,7 +162,7 @@ class _Stock:
 
     async def _race(self, send: _Send, refused: Sequence[Branch]) -> list[Branch]:
         """Offer the last item to two payloads, and return the losers. One payload keeps it."""
-        self._case.trace[:] = ["the stock was exhausted, and two Tries in turn were refused"]
+        self._case.trace[:] = ["the stock was exhausted, and two sequential Tries were refused"]
         await self._cancel_newest()
         rivals = [each.with_new_xid(f"rival{n}") for n, each in enumerate(refused, 1)]
         self._open += rivals

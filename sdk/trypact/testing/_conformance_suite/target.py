@@ -165,7 +165,7 @@ class RemoteTarget:
                 answers |= {item.xid: wire.decode(item.answer) for item in reply.items}
         except grpc.aio.AioRpcError as error:
             return [wire.from_exception(error)] * len(bodies)
-        missing = Unknown("the stream has ended without an answer", Failure.UNREACHABLE)
+        missing = Unknown("the stream has ended without a response", Failure.UNREACHABLE)
         return [answers.get(body.xid, missing) for body in bodies]
 
     async def call_fence(self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
@@ -235,7 +235,7 @@ class LocalTarget:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 return await self._process.call_together(bodies, operation, decision.number)
         except TimeoutError:
-            late = Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+            late = Unknown(f"no response within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
             return [late] * len(bodies)
 
     async def describe(self, action: str, kind: Kind) -> Description:

@@ -36,11 +36,11 @@ UNREADABLE: list[tuple[bytes | None, dict[str, bytes], str]] = [
     (b"equal records", {}, "id: is"),
     (None, {}, "id: is"),
     (b"empty id", {"event": b""}, "id: is"),
-    (b"long id", {"event": b"x" * 65}, "id: is 65 bytes long"),
+    (b"long id", {"event": b"x" * 65}, "id must be at most 64 bytes, got 65"),
     (b"binary id", {"event": b"\x80"}, "id: is"),
     (b"binary id", {"event": b"\x81"}, "id: is"),
     (b"raise", {"event": b"c"}, "message_id raised ValueError: bad ?"),
-    (b"number", {"event": b"d"}, "allowed: a string"),
+    (b"number", {"event": b"d"}, "id must be a string"),
     (b"\xff" * (PAYLOAD_BYTES_MAX + 1), {"event": b"large"}, "at most 262144 bytes, got 262145"),
 ]
 
@@ -133,5 +133,5 @@ async def test_unreadable_record_is_stored_once_despite_database_error_and_lost_
     assert [(row.message_id, row.payload) for row in warehouse.dead()] == [
         (first.message.id, b"no id")
     ]
-    assert "retry or rewind, not both" in warehouse.dead()[0].last_error
+    assert "either retry it or rewind the consumer, not both" in warehouse.dead()[0].last_error
     assert warehouse.handled == []

@@ -26,7 +26,7 @@ POOL_SIZE = 8
 _LOST = "refused|closed|Connect call failed|Error 111"
 CAUSES = {
     Fault.READ_ONLY: "read only|UNBLOCKED",
-    Fault.HANG: "does not answer|Timeout",
+    Fault.HANG: "does not respond|Timeout",
     Fault.NEW_ADDRESS: _LOST,
     Fault.LONG_OUTAGE: _LOST,
     Fault.CERTIFICATES: "certificate verify failed",
