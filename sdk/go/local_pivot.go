@@ -47,7 +47,7 @@ func (e *execution[Tx]) mayGiveUp() bool { return e.isLocalPivot() && e.call.isO
 
 // runOrGiveUp runs the call, and returns a refusal if the handler of a local pivot keeps failing.
 // The earlier attempts may have met only an outage, or other instances, so it counts the failures
-// within this call. See docs/decisions/0071-the-order-is-a-local-pivot.md.
+// within this call. See docs/decisions/0071-local-pivots.md.
 func (e *execution[Tx]) runOrGiveUp(ctx context.Context) error {
 	if !e.mayGiveUp() || e.call.Attempt < handlerFailuresMax {
 		return e.run(ctx)

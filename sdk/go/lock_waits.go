@@ -33,7 +33,7 @@ var errLocked = errors.New("the call needs a lock that another local transaction
 
 // lockWaits keeps the calls for a locked row from taking all connections of a database. A waiter is
 // a call that has had a lock timeout, or resembles such calls. See
-// docs/decisions/0046-short-waits-while-a-row-is-locked.md.
+// docs/decisions/0046-short-lock-timeouts.md.
 type lockWaits struct {
 	mutex      sync.Mutex
 	waiters    map[Key]bool

@@ -120,7 +120,10 @@ def _budget_tables(results: BenchmarkResults) -> Iterator[Table]:
         yield _budget_table(inconclusive, _ABOUT_INCONCLUSIVE)
     shown = {one.name for one in release_budgets(results)}
     if met := [one for one in by_verdict["met"] if one.name not in shown]:
-        about = "The counts of [the last release](#comparison-with-the-last-release) are not repeated here."
+        about = (
+            "The counts of [the last release](#comparison-with-the-last-release) "
+            "are not repeated here."
+        )
         yield _budget_table(met, about if shown else "")
 
 

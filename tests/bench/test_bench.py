@@ -628,7 +628,8 @@ def test_page_lists_a_budget_under_the_verdict_of_its_saved_rounds(
     record_rounds(run, "checkout", map(run_at, rates))
     results.save(run, tmp_path / "latest.json")
 
-    _, section = report.page(results.load(tmp_path / "latest.json")).split("## Budgets that are ")
+    page = report.page(results.load(tmp_path / "latest.json"))
+    _, section = page.split("## Performance budgets: ")
 
     assert section.startswith(verdict)
     assert f"| at least 0.90 x | 0.80 x | {cell} |" in section

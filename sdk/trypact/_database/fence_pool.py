@@ -2,7 +2,7 @@
 
 A request may hold a connection while it waits for a handler of its own service. With one pool, a
 burst of such requests would leave no connection for the handlers.
-docs/decisions/0061-a-check-rejects-only-what-it-knows.md has the alternatives.
+docs/decisions/0061-no-heuristic-rejections.md has the alternatives.
 """
 
 import os

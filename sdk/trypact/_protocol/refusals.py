@@ -1,7 +1,7 @@
 """The encoding of a refusal's code and text in the field `reason`.
 
 Fences, the wire and the journal pass the field on unchanged; see
-docs/decisions/0040-code-and-text-of-a-refusal.md.
+docs/decisions/0040-refusal-code-and-text.md.
 """
 
 import re

@@ -2,7 +2,7 @@
 //
 // When one function in a `Promise.all` throws, the others continue. Their statements would run after
 // the rollback: in autocommit mode, or in the transaction of the connection's next user. See
-// docs/decisions/0070-statements-end-with-their-handler.md.
+// docs/decisions/0070-no-statements-after-a-handler.md.
 
 import { setImmediate } from "node:timers/promises";
 

@@ -45,4 +45,4 @@ def costs(checkouts: Sequence[Checkout]) -> Table:
         for one in checkouts
     ]
     columns = ["load", "view", "system", "p50 ms", "p99 ms", *PROCESSES, "all"]
-    return Table("Costs of a checkout", _ABOUT_COSTS, columns, rows)
+    return Table("Checkout latency and CPU cost", _ABOUT_COSTS, columns, rows)

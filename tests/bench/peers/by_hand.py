@@ -25,7 +25,7 @@ median of these ratios. A ratio in parentheses is **inconclusive**, because
 
 {ratios}
 
-### Loads at which DTM or Seata is ahead
+### Workloads where DTM or Seata is faster
 
 * **One client, as TCC:** Seata has a higher rate than every form of trypact. DTM is level with
   counters, and has a higher rate than the functions in Python and Spring's interactive block.
@@ -36,8 +36,8 @@ median of these ratios. A ratio in parentheses is **inconclusive**, because
 * **Hot row:** both are ahead of the forms that commit each call alone: plain functions, Go and
   Spring.
 * **Sold out:** both are ahead of the same three forms. These also try and cancel at the payee,
-  whereas the peers stop at the refusal. [With `after`](../how-to/branch-kinds.md#a-flash-sale), Go
-  reached 231 per second.
+  whereas the peers stop at the refusal.
+  [With `after`](../how-to/branch-kinds.md#flash-sales-and-hot-rows), Go reached 231 per second.
 * **64 clients, as a saga:** DTM is ahead of the same three forms.
 
 ### Settings for DTM and Seata

@@ -50,7 +50,7 @@ def costs(transfers: Sequence[Transfer]) -> Table:
         "banks, and\n*database* includes the journal. All databases are on PostgreSQL unless the "
         "load names another server."
     )
-    return Table("Cost of a transfer", about, _COSTS, [_row(one) for one in transfers])
+    return Table("Transfer latency and CPU cost", about, _COSTS, [_row(one) for one in transfers])
 
 
 def references(transfers: Sequence[Transfer]) -> Table:
@@ -65,7 +65,7 @@ def references(transfers: Sequence[Transfer]) -> Table:
         "The rate of the SDK as a part of the rate of a bank that has no deadlines, scheduler or "
         "checks of the handler."
     )
-    return Table("Reference", about, ["handler", "load", "of the reference"], rows)
+    return Table("SDK overhead", about, ["handler", "load", "of the reference"], rows)
 
 
 def ratios(results: BenchmarkResults) -> Table:
@@ -77,7 +77,7 @@ def ratios(results: BenchmarkResults) -> Table:
         "statements. CPU is that of all processes."
     )
     columns = [*_COSTS[:4], "rate / baseline", "CPU / baseline"]
-    return Table("Forms of handlers", about, columns, rows)
+    return Table("Throughput by handler type", about, columns, rows)
 
 
 def libraries(results: BenchmarkResults) -> Table:
@@ -121,7 +121,7 @@ def interactive_blocks(results: BenchmarkResults) -> Table:
         "transfer. The JVMs run without their optimizing compiler."
     )
     columns = ["handler", "per second", "rate / one-shot", "requests", "statements", *PROCESSES]
-    return Table("Interactive blocks", about, columns, rows)
+    return Table("Interactive transactions", about, columns, rows)
 
 
 def with_figures(page: str, results: BenchmarkResults) -> str:

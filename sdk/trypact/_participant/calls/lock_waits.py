@@ -2,7 +2,7 @@
 
 Calls wait for locks for seconds, so that a hot row serves them in turn. Once such a wait has
 failed, waits are short, and the calls wait in the coordinator instead. See
-docs/decisions/0046-short-waits-while-a-row-is-locked.md.
+docs/decisions/0046-short-lock-timeouts.md.
 """
 
 import math

@@ -15,8 +15,8 @@ Calls that may share a local transaction wait in one queue, and a batch contains
 arrived since the previous batch of that queue started. So a queue runs one batch at a time. After
 `BATCH_WAIT_MAX_S` the next one starts anyway, so that one slow handler does not block all others.
 With a `batch_delay`, the next batch also collects calls for as long as the previous one took
-(docs/decisions/0025-one-path-for-a-call.md). The `BatchKey` of a queue limits the size of its
-batches.
+(docs/decisions/0025-one-execution-path-for-handlers.md). The `BatchKey` of a queue limits the size
+of its batches.
 
 Several databases share the workers, and each has queues of its own. The calls to a database that
 has stalled no longer count as workers of the others, so that it does not stop them.

@@ -7,7 +7,7 @@ sold-out line does, the whole attempt is rolled back, and the batch makes anothe
 All answers come from the attempt that commits, because any other has seen changes that were rolled
 back. So a failed order stays in the next attempt, but only with its failed line. If that line
 changes no row there either, the order is refused, and nothing has to be undone. See
-docs/decisions/0060-a-refused-order-stays-in-its-batch.md.
+docs/decisions/0060-refused-orders-in-a-batch.md.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

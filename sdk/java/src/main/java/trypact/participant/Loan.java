@@ -17,7 +17,7 @@ import trypact.internal.jdbc.Interruptions;
  *
  * <p>When one task of a parallel stream throws, the other tasks continue. Their statements would
  * run after the rollback, and restoring auto-commit would commit them. See
- * docs/decisions/0070-statements-end-with-their-handler.md.
+ * docs/decisions/0070-no-statements-after-a-handler.md.
  */
 final class Loan implements AutoCloseable {
   // The methods that a late thread may still call, because they send no statement.

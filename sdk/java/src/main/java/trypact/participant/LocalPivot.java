@@ -10,7 +10,7 @@ import trypact.internal.jdbc.Failures;
 
 /**
  * The Try of an action whose local commit decides the transaction. See
- * docs/decisions/0071-the-order-is-a-local-pivot.md.
+ * docs/decisions/0071-local-pivots.md.
  */
 record LocalPivot<P>(Handler<P> handler) implements Handler<P> {
   private static final System.Logger LOG = System.getLogger("trypact");

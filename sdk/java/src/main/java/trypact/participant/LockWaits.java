@@ -10,7 +10,7 @@ import trypact.internal.jdbc.Failures;
 /**
  * Keeps the calls for a locked row from taking all connections of a database. A waiter is a call
  * that has had a lock timeout, or resembles such calls. See
- * docs/decisions/0046-short-waits-while-a-row-is-locked.md.
+ * docs/decisions/0046-short-lock-timeouts.md.
  */
 final class LockWaits {
   private static final System.Logger LOG = System.getLogger("trypact");
