@@ -85,8 +85,10 @@ func (c *Client) Run(
 	if err := block(t.bind(ctx), t); err != nil {
 		return nil, err
 	}
+	// With a context that has ended, the commit fails before it is sent, so it needs the rollback.
+	maySend := ctx.Err() == nil
 	confirmed, err = t.commit(ctx)
-	isUnknown = errors.As(err, new(*OutcomeUnknownError))
+	isUnknown = maySend && errors.As(err, new(*OutcomeUnknownError))
 	return confirmed, err
 }
 

@@ -15,7 +15,12 @@ const bodyBytesMax = 32 << 10
 // placeOrder reserves the goods, takes the payment and stores the order, or does none of these.
 // It reads no table, so that a duplicate request has the same branches after the cart is gone.
 func placeOrder(ctx context.Context, client *trypact.Client, key string, draft Draft) (int64, error) {
-	xid, err := client.Attempt(ctx, "order-"+draft.Buyer+"-"+key)
+	// A missing key stays empty, so that Attempt rejects it. With the prefix, all later orders of
+	// the buyer would be duplicates of the first.
+	if key != "" {
+		key = "order-" + draft.Buyer + "-" + key
+	}
+	xid, err := client.Attempt(ctx, key)
 	if err != nil {
 		return 0, err
 	}
@@ -61,7 +66,7 @@ func checkout(client *trypact.Client) http.HandlerFunc {
 		key := r.Header.Get("Idempotency-Key")
 		var draft Draft
 		err := json.NewDecoder(http.MaxBytesReader(w, r.Body, bodyBytesMax)).Decode(&draft)
-		if err != nil || key == "" || len(draft.Lines) == 0 {
+		if err != nil || len(draft.Lines) == 0 {
 			respond(w, http.StatusBadRequest, map[string]any{"error": "invalid_request"})
 			return
 		}

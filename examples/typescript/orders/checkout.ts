@@ -8,8 +8,10 @@ const client = new Client();
  * Reserves the goods, takes the payment and stores the order, or does none of these. It reads no
  * table, so that a duplicate request has the same branches after the cart is gone.
  */
-async function placeOrder(key: string, draft: Draft): Promise<number> {
-  const xid = await client.attempt(`order-${draft.buyer}-${key}`);
+async function placeOrder(key: string | undefined, draft: Draft): Promise<number> {
+  // A missing key stays empty, so that `attempt` rejects it. With the prefix, all later orders of
+  // the buyer would be duplicates of the first.
+  const xid = await client.attempt(key ? `order-${draft.buyer}-${key}` : "");
   const branches = [
     { action: "storage.reserve", payload: { lines: draft.lines } },
     { action: "account.pay", payload: { buyer: draft.buyer, cents: total(draft) } },
@@ -36,7 +38,7 @@ function failureOf(error: unknown): [number, string] {
 
 export async function checkout(request: Request, response: Response): Promise<void> {
   const key = request.get("Idempotency-Key");
-  if (!key || !isDraft(request.body)) {
+  if (!isDraft(request.body)) {
     response.status(400).json({ error: "invalid_request" });
     return;
   }

@@ -296,6 +296,21 @@ func TestBlockRollsBackOnlyIfItMayHaveBegun(t *testing.T) {
 	b.expectEffects("confirm9007199254740993 try") // only of the other transaction
 }
 
+func TestBlockRollsBackWhenItsContextEndsBeforeTheCommit(t *testing.T) {
+	b, client := serveBank(t), trypact.NewClient()
+	ctx, cancel := context.WithCancel(background)
+	defer cancel()
+	_, err := client.Run(ctx, trypact.Request{Xid: b.xid, Name: "pay"},
+		func(ctx context.Context, tx *trypact.Transaction) error {
+			defer cancel()
+			return tx.Try(ctx, debit, nil)
+		})
+	expectOnly[*trypact.OutcomeUnknownError](t, err)
+	if found := must(client.Get(background, b.xid)); found.Decision != trypact.DecisionCancel {
+		t.Fatal(found)
+	}
+}
+
 func TestIndependentTransactionOutlastsTheRollbackOfItsBlock(t *testing.T) {
 	b, client, failure := serveBank(t), trypact.NewClient(), errors.New("failed")
 	inner := b.request()

@@ -1,6 +1,6 @@
 // The ways in which a handler or a completion ends.
 
-import { checkDuration, checkOptions } from "./options.js";
+import { checkDuration, checkOptions, rejectOldNames } from "./options.js";
 
 const RESULT_BYTES_MAX = 64 * 1024;
 
@@ -45,6 +45,8 @@ export class Reserved {
     readonly expiresAt: Date,
   ) {}
 }
+
+rejectOldNames(Reserved.prototype, { at: "expiresAt" });
 
 /** A result has more than 64 KiB as JSON. Nothing was written. */
 export class ResultTooLarge extends Error {

@@ -11,7 +11,7 @@ import { type Branch, decodeOutcome, encodeBranches, type Outcome } from "./tran
 
 /** The options of a new transaction. */
 export interface TransactionOptions extends RequestOptions {
-  /** The transaction's id, which is its idempotency key; by default a random UUID. */
+  /** The transaction's id, which is its idempotency key; by default a random UUID. Not null. */
   xid?: string;
   /** The transaction is cancelled unless it is decided within this time. */
   timeoutMs?: number;
@@ -101,13 +101,14 @@ export class Client {
 
   /**
    * Runs a block in an interactive transaction, which a {@link propagating} fetch passes on. It
-   * commits if the block returns. If the block throws, it rolls back and rethrows the error.
+   * commits if the block returns. If the block throws, it rolls back and rethrows the error. The
+   * option `signal` also applies to each `tx.try` and `tx.send` that has no signal of its own.
    *
    * @returns the block's value, when the transaction is confirmed
    * @throws {@link TransactionCancelled} if the transaction is cancelled
    * @throws {@link RequestRefused} if a request was rejected: with PARTICIPANT_MISSING if a
    *   required participant has no branch, and with CALL_NOT_JOINED if a call has failed or has no
-   *   receipt
+   *   receipt. The block's earlier Tries are then rolled back.
    * @throws {@link OutcomeUnknown} if the transaction may be confirmed; retry with the same xid
    */
   async run<R>(name: string, options: InteractiveOptions, block: (tx: Transaction) => Promise<R>) {
@@ -171,6 +172,7 @@ export class Client {
    */
   async get(xid: string, options: RequestOptions = {}): Promise<Outcome> {
     const signal = signalOf("get", options);
+    checkString("xid", xid);
     return decodeOutcome(await this.#coordinator.send("GET", [xid], undefined, { signal }));
   }
 
@@ -226,8 +228,8 @@ export class Client {
 
 /** Rejects an invalid idempotency key as the coordinator does, because it is a user's input. */
 function checkKey(key: string): void {
-  const invalid = (detail: string) =>
-    new RequestRefused(key ?? "", 400, "INVALID_ARGUMENT", detail);
+  const invalid = (detail: string) => new RequestRefused(key, 400, "INVALID_ARGUMENT", detail);
+  checkString("the idempotency key", key);
   if (!key) throw invalid("the idempotency key must not be empty");
   // Such a key would start a second series of attempts, and each series could confirm one.
   if (/~\d+$/.test(key)) {
@@ -235,9 +237,17 @@ function checkKey(key: string): void {
   }
 }
 
+/** Rejects an id that is not a string. In a URL, all missing headers would share the xid "null". */
+function checkString(name: string, value: unknown): void {
+  if (typeof value === "string") return;
+  const detail = `${name} must be a string, got ${value === null ? "null" : typeof value}`;
+  throw new RequestRefused("", 400, "INVALID_ARGUMENT", detail);
+}
+
 /** Checks the options of a new transaction. `start` has the fields of its first request. */
 function startOf(name: string, options: TransactionOptions) {
   const { xid = randomUUID(), timeoutMs, labels, metadata, independent, signal } = options;
+  checkString("xid", xid);
   checkDuration("timeoutMs", timeoutMs);
   const { run, traceparent } = scope.getStore() ?? {};
   if (run && !independent) {

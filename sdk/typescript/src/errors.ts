@@ -41,6 +41,8 @@ rejectOldNames(TransactionCancelled.prototype, {
 /**
  * The request was rejected, so it has neither started nor confirmed anything. Keep the xid, because
  * an earlier request with the same xid may have confirmed the transaction.
+ *
+ * If a Try or the commit of {@link Client.run} is rejected, the block's earlier Tries are rolled back.
  */
 export class RequestRefused extends Error {
   override readonly name = "RequestRefused";

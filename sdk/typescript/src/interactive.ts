@@ -32,6 +32,8 @@ export abstract class ActiveTransaction {
   readonly #failedIds = new Set<string>();
   /** The incoming call of a joined service. @internal */
   protected readonly call: { call_id?: string; secret?: string } = {};
+  /** The signal of `Client.run`, for the requests that have none of their own. @internal */
+  protected blockSignal: AbortSignal | undefined;
 
   /** @internal */
   constructor(currentRun: Run, request: Send) {
@@ -63,7 +65,7 @@ export abstract class ActiveTransaction {
    * @throws {@link OutcomeUnknown} if the Try may have run
    */
   async try(branch: Branch, options: RequestOptions = {}): Promise<unknown> {
-    const signal = signalOf("try", options);
+    const signal = signalOf("try", options) ?? this.blockSignal;
     const { id: given, ...fields } = encodeBranch(branch);
     if (isDelivery(branch)) {
       throw new TypeError("trypact: a message or notice has no Try; the initiator uses send");
@@ -158,7 +160,7 @@ export class Transaction extends ActiveTransaction {
    * branches in its `after` must then exist.
    */
   async send(message: Branch, options: RequestOptions = {}): Promise<void> {
-    const signal = signalOf("send", options);
+    const signal = signalOf("send", options) ?? this.blockSignal;
     const fields = encodeBranch(message);
     this.currentRun.requireOpen();
     const id = message.id ?? freeId(verbOf(message), this.branchIds);
@@ -209,8 +211,10 @@ export class Transaction extends ActiveTransaction {
     let isCommitting = false;
     try {
       const signal = signalOf("run", options);
+      this.blockSignal = signal;
       const value = await this.within(block);
-      isCommitting = true;
+      // With an aborted signal, the commit fails before it is sent, so it needs the rollback.
+      isCommitting = !signal?.aborted;
       await this.commit({ signal });
       return value;
     } catch (error) {

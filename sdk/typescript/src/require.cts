@@ -4,7 +4,12 @@
 import library = require("./index.js");
 import options = require("./options.js");
 
-export = options.rejectOldNames(
-  { ...library },
+const removed = options.rejectOldNames(
+  {},
   { TrypactError: "TransactionCancelled or RequestRefused", Expiring: "Reserved" },
 );
+
+// The old names are inherited, because tsc compiles `import * as` to a copy of all own properties,
+// and a spread of that copy would read them. `__esModule` would prevent the copy, but would also
+// break a default import.
+export = Object.setPrototypeOf({ ...library }, removed);

@@ -13,13 +13,14 @@ import { inspect, promisify } from "node:util";
 
 import { beginCall, Client, type Key, Participant, PENDING, propagating } from "../src/index.js";
 import { OutcomeUnknown, RequestRefused, TransactionCancelled } from "../src/index.js";
-import { Refuse, RetryLater } from "../src/index.js";
+import { Refuse, Reserved, RetryLater } from "../src/index.js";
 import { Bank, type Db, openPool, serve, variable } from "./bank.js";
 
 type Fault = (response: ServerResponse) => void;
 
 const debit = { action: "bank.debit", payload: { cents: 9007199254740993n } };
 const CONFIRMED = ["confirm9007199254740993", "try"];
+const INVALID = { name: "RequestRefused", code: "INVALID_ARGUMENT", status: 400 };
 
 /** Serves a bank at the address with which it is registered. */
 async function serveBank(t: TestContext) {
@@ -127,10 +128,71 @@ test("each error has exactly one class, and can be logged", async (t) => {
 });
 
 test("attempt refuses an invalid key as the coordinator does", async () => {
-  for (const key of ["a~2", "", undefined]) {
-    const expected = { name: "RequestRefused", code: "INVALID_ARGUMENT", status: 400 };
-    await assert.rejects(new Client().attempt(key!), expected);
+  for (const key of ["a~2", "", undefined, null, 17]) {
+    await assert.rejects(new Client().attempt(key as string), INVALID);
   }
+});
+
+test("client refuses an xid that is not a string", async (t) => {
+  await serveBank(t);
+  const client = new Client();
+  for (const xid of [null, NaN, false] as never[]) {
+    await assert.rejects(client.execute("pay", [debit], { xid }), INVALID);
+    await assert.rejects(client.begin("pay", { xid }), INVALID);
+    await assert.rejects(client.run("pay", { xid }, assert.fail as never), INVALID);
+    await assert.rejects(client.get(xid), INVALID);
+  }
+  await assert.rejects(client.get(undefined as never), INVALID);
+});
+
+test("signal of run ends the requests of its block", async (t) => {
+  const client = new Client();
+  const { xid } = await serveBank(t);
+  const deadline = new AbortController();
+  const run = client.run("pay", { xid, signal: deadline.signal }, async (tx) => {
+    deadline.abort();
+    await assert.rejects(tx.send({ action: "bank.notify", on: "cancel" }), OutcomeUnknown);
+    await tx.try(debit);
+    assert.fail("the Try has ignored the signal");
+  });
+  await assert.rejects(run, OutcomeUnknown);
+  const { decision, branches } = await client.get(xid);
+  assert.deepEqual([decision, branches], ["cancel", []]);
+});
+
+test("run rolls back when its signal aborts before the commit", async (t) => {
+  const client = new Client();
+  const { xid } = await serveBank(t);
+  const deadline = new AbortController();
+  const run = client.run("pay", { xid, signal: deadline.signal }, async (tx) => {
+    await tx.try(debit);
+    deadline.abort();
+  });
+  await assert.rejects(run, OutcomeUnknown);
+  assert.equal((await client.get(xid)).decision, "cancel");
+});
+
+test(
+  "imports that tsc compiles to CommonJS can be copied",
+  { skip: !("require_module" in process.features) },
+  async (t) => {
+    // Inside the package, so that its name resolves.
+    const folder = mkdtempSync("dist/commonjs-");
+    t.after(() => rmSync(folder, { recursive: true }));
+    const program = `
+      import * as namespace from "trypact";
+      import whole from "trypact";
+      console.log(typeof { ...namespace }.Client, typeof { ...whole }.Client);`;
+    writeFileSync(`${folder}/copy.cts`, program);
+    const options = `--ignoreConfig --noCheck --noResolve --module nodenext ${folder}/copy.cts`;
+    execFileSync("node_modules/.bin/tsc", options.split(" "));
+    const { stdout } = await promisify(execFile)(process.execPath, [`${folder}/copy.cjs`]);
+    assert.equal(stdout, "function function\n");
+  },
+);
+
+test("Reserved rejects the old name of its expiry", () => {
+  assert.throws(() => (new Reserved(null, new Date()) as any).at, /use expiresAt/);
 });
 
 test("JavaScript for 0.6.0 fails instead of running with another meaning", async (t) => {

@@ -196,8 +196,13 @@ public final class Client extends ClientLink.Holder {
     return transaction(name, UUID.randomUUID().toString());
   }
 
-  /** Returns a transaction with an xid of the caller, which is its idempotency key. */
+  /**
+   * Returns a transaction with an xid of the caller, which is its idempotency key.
+   *
+   * @throws RequestRefused INVALID_ARGUMENT if the xid is null
+   */
   public Transaction transaction(String name, String xid) {
+    rejectNull("xid", xid);
     return new Transaction(this, name, xid);
   }
 
@@ -207,6 +212,7 @@ public final class Client extends ClientLink.Holder {
    * @throws RequestRefused UNKNOWN_TRANSACTION if the coordinator has no such xid
    */
   public Outcome get(String xid) {
+    rejectNull("xid", xid);
     return new Outcome(coordinator.sendWithRetries("GET", xid, "", null, "xid"), payloads);
   }
 
@@ -218,11 +224,12 @@ public final class Client extends ClientLink.Holder {
    * <p>Before it returns the xid of a new attempt, it waits for the Cancels of the previous one,
    * which could otherwise undo the new attempt's work.
    *
-   * @throws RequestRefused INVALID_ARGUMENT if the key is empty or ends in {@code ~NUMBER}
+   * @throws RequestRefused INVALID_ARGUMENT if the key is null, empty or ends in {@code ~NUMBER}
    * @throws RequestRefused PARTICIPANT_UNAVAILABLE, with the previous xid, if a Cancel is stuck or
    *     has not finished within the client's request timeout. Retry later.
    */
   public String attempt(String key) {
+    rejectNull("the idempotency key", key);
     if (key.isEmpty()) {
       throw new RequestRefused("", "INVALID_ARGUMENT", "the idempotency key must not be empty");
     }
@@ -244,6 +251,13 @@ public final class Client extends ClientLink.Holder {
         return xid;
       }
       previous = found;
+    }
+  }
+
+  /** Rejects a null id like any other invalid id, because it usually is a missing header. */
+  private static void rejectNull(String name, String id) {
+    if (id == null) {
+      throw new RequestRefused("", "INVALID_ARGUMENT", name + " must not be null");
     }
   }
 

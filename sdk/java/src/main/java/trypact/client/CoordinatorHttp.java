@@ -62,6 +62,18 @@ record CoordinatorHttp(
     return new CoordinatorHttp(url, token, timeout, http, payloads, traceParent);
   }
 
+  /** Sends a brief request even if the thread is interrupted, and then restores the interrupt. */
+  static void despiteInterrupt(Runnable request) {
+    boolean wasInterrupted = Thread.interrupted();
+    try {
+      request.run();
+    } finally {
+      if (wasInterrupted) {
+        Thread.currentThread().interrupt();
+      }
+    }
+  }
+
   static String escape(String segment) {
     return URLEncoder.encode(segment, UTF_8).replace("+", "%20");
   }

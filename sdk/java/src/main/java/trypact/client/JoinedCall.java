@@ -144,7 +144,8 @@ final class JoinedCall extends ActiveTransaction {
     try {
       if (mustCancel) {
         String failure = CoordinatorHttp.shorten("in call " + id + ": " + reason);
-        send(client.coordinator.brief(), Json.MAPPER.createObjectNode().put("failure", failure));
+        ObjectNode body = Json.MAPPER.createObjectNode().put("failure", failure);
+        CoordinatorHttp.despiteInterrupt(() -> send(client.coordinator.brief(), body));
       }
     } catch (TrypactException | OutcomeUnknown error) {
       LOG.log(WARNING, xid() + " could not be rolled back: " + error.getMessage());

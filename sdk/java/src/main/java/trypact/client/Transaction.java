@@ -270,7 +270,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     }
     ObjectNode body = completedWork().putPOJO("deliveries", deliveries);
     start();
-    isEnding = true;
+    markEnding();
     try {
       return decide(
           () -> client.coordinator.sendWithRetries("POST", xid(), "/commit", body, "xid"));
@@ -296,16 +296,21 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     end();
     if (possibleBegins > 0 && !isEnding) {
       String reason = Objects.toString(failure, "the initiator has not committed");
-      rollback(client.coordinator.brief(), reason);
+      CoordinatorHttp.despiteInterrupt(() -> rollback(client.coordinator.brief(), reason));
     }
     TransactionResult.ofError(failure).end(span, failure);
   }
 
   private synchronized Outcome rollback(CoordinatorHttp sender, String reason) {
     end();
-    isEnding = true;
+    markEnding();
     ObjectNode body = Json.MAPPER.createObjectNode().put("reason", CoordinatorHttp.shorten(reason));
     return decide(() -> sender.sendWithRetries("POST", xid(), "/rollback", body, "xid"));
+  }
+
+  /** An interrupted thread sends no commit or rollback, so {@link #close} must still roll back. */
+  private void markEnding() {
+    isEnding |= !Thread.currentThread().isInterrupted();
   }
 
   /** Sends a request for the decision, and ends the span with its result. */

@@ -16,7 +16,9 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.time.Duration;
+import java.util.Arrays;
 import java.util.List;
+import java.util.Map;
 import java.util.Queue;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.ConcurrentLinkedQueue;
@@ -32,6 +34,7 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import org.junit.jupiter.api.function.Executable;
 import trypact.BranchState;
 import trypact.Decision;
 import trypact.Kind;
@@ -205,10 +208,76 @@ class ClientTest {
 
   @Test
   void attemptRefusesAnInvalidKey() {
-    for (String key : List.of("", "a~2")) {
-      assertEquals(
-          "INVALID_ARGUMENT", assertThrows(RequestRefused.class, () -> client.attempt(key)).code());
+    for (String key : Arrays.asList("", "a~2", null)) {
+      assertInvalid(() -> client.attempt(key));
     }
+  }
+
+  @Test
+  void clientRefusesANullXid() {
+    assertInvalid(() -> client.transaction("pay", null));
+    assertInvalid(() -> client.get(null));
+  }
+
+  private static void assertInvalid(Executable request) {
+    assertEquals("INVALID_ARGUMENT", assertThrows(RequestRefused.class, request).code());
+  }
+
+  @Test
+  void blockRollsBackWhenATryIsInterrupted() {
+    assertCancelsAndKeepsTheInterrupt(
+        () ->
+            client
+                .transaction("pay", xid)
+                .run(
+                    tx -> {
+                      debitAndInterrupt(tx);
+                      return tx.add(debit("ok").id("second"), Object.class);
+                    }));
+  }
+
+  @Test
+  void blockRollsBackWhenItIsInterruptedBeforeTheCommit() {
+    assertCancelsAndKeepsTheInterrupt(
+        () -> client.transaction("pay", xid).run(ClientTest::debitAndInterrupt));
+  }
+
+  @Test
+  void closeRollsBackWhenAnInterruptHasPreventedTheRollback() {
+    assertCancelsAndKeepsTheInterrupt(
+        () -> {
+          try (var transaction = client.transaction("pay", xid)) {
+            debitAndInterrupt(transaction);
+            transaction.rollback("interrupted");
+          }
+        });
+  }
+
+  @Test
+  void joinedBlockCancelsWhenATryIsInterrupted() {
+    try (var transaction = client.transaction("pay", xid)) {
+      Map<String, String> headers = transaction.headersOf("call");
+      assertCancelsAndKeepsTheInterrupt(
+          () ->
+              client.join(
+                  headers::get,
+                  tx -> {
+                    debitAndInterrupt(tx);
+                    return tx.add(debit("ok").id("second"), Object.class);
+                  }));
+    }
+  }
+
+  private static Void debitAndInterrupt(ActiveTransaction transaction) {
+    transaction.add(debit("ok"));
+    Thread.currentThread().interrupt();
+    return null;
+  }
+
+  private void assertCancelsAndKeepsTheInterrupt(Executable interrupted) {
+    assertThrows(OutcomeUnknown.class, interrupted);
+    assertTrue(Thread.interrupted());
+    assertEquals(Decision.CANCEL, client.get(xid).decision());
   }
 
   @Test
