@@ -1,7 +1,7 @@
-"""Answer many concurrent calls with a few statements and one commit: batch handlers.
+"""Handle many concurrent calls with a few statements and one commit: batch handlers.
 
 A batch handler may simply raise a refusal, after which each call runs alone. Here many calls are
-refused, so the Try returns an answer for each call instead. trypact then rolls that run back, and
+refused, so the Try returns a result for each call instead. trypact then rolls that run back, and
 reruns the accepted calls as one batch.
 
 The Try locks the rows of all calls in a fixed order, so that two instances cannot deadlock. It then

@@ -61,6 +61,6 @@ app.add_middleware(TrustedHostMiddleware, allowed_hosts=["localhost", "127.0.0.1
 
 @app.put("/orders/{number}")
 async def place(number: int, order: Order) -> dict[str, str]:
-    # Derived from the order id, so that a repeated request reserves nothing twice.
+    # Derived from the order id, so that a retried request reserves nothing twice.
     outcome = await pact.client.execute("order", [tcc(RESERVE, order)], key=f"order-{number}")
     return {"state": outcome.state}

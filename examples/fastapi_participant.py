@@ -54,7 +54,7 @@ class Charge:
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    # Not at the import, because a server may fork its workers after that.
+    # Not at import time, because a server may fork its workers after that.
     fence.create_tables()
     with engine.begin() as connection:
         columns = "id INTEGER PRIMARY KEY, pending BIGINT, earned BIGINT"

@@ -1,9 +1,9 @@
-"""Charge a card through an external API once, although its answer gets lost.
+"""Charge a card through an external API idempotently: once, even if its response is lost.
 
 With `trypact dev` in another terminal:
 
     $ python fence_external.py
-    Try, state nothing: the card is charged, and the answer is lost
+    Try, state nothing: the card is charged, and the response is lost
     Try, state unknown: the card was charged before
     Confirm, state done: payment-1 is kept
     confirmed, and the card was charged 1 time
@@ -32,7 +32,7 @@ class Api:
 
     def charge(self, key: str) -> str:
         self.payments[key] = f"payment-{len(self.payments) + 1}"
-        raise TimeoutError("the answer is lost")
+        raise TimeoutError("the response is lost")
 
 
 api = Api()
@@ -51,14 +51,14 @@ class Card:
         if effect.state is EffectState.UNKNOWN and (payment := api.payments.get(effect.key)):
             print(f"Try, state {effect.state}: the card was charged before")
             return payment
-        print(f"Try, state {effect.state}: the card is charged, and the answer is lost")
+        print(f"Try, state {effect.state}: the card is charged, and the response is lost")
         return api.charge(effect.key)
 
     def confirm(self, call: Call[Charge], effect: Effect) -> None:
         print(f"Confirm, state {effect.state}: {call.try_result()} is kept")
 
     def cancel(self, call: Call[Charge], effect: Effect) -> None:
-        # Runs also after a Try with an unknown result, so the payment may not exist.
+        # Also runs after a Try with an unknown result, so the payment may not exist.
         api.payments.pop(f"{effect.branch}/try", None)
 
 

@@ -1,4 +1,4 @@
-"""Reserve in MongoDB: each operation of a handler is in the transaction of the fence's row.
+"""Reserve in MongoDB: a handler's operations share a transaction with the fence row.
 
 With `trypact dev` in another terminal, and a replica set:
 

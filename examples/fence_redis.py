@@ -1,4 +1,4 @@
-"""Reserve in Redis: read first, then queue what is written together with the fence's row.
+"""Reserve in Redis: read first, then queue the writes, which commit with the fence row.
 
 With `trypact dev` in another terminal, and a Redis server:
 

@@ -48,7 +48,7 @@ class Hold:
 @app.put("/bookings/<int:number>")
 def book(number: int) -> dict[str, Any]:
     held = tcc("train.hold", flask.request.json["seats"])
-    # Derived from the booking id, so that a repeated request holds no further seats.
+    # Derived from the booking id, so that a retried request holds no further seats.
     outcome = pact.client.execute("booking", [held], key=f"booking-{number}", timeout=10.0)
     return {"row": outcome.result(held, int), "state": outcome.state}
 

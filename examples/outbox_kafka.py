@@ -1,4 +1,4 @@
-"""An outbox and an inbox over Kafka: each message has its effect once.
+"""An outbox and an inbox over Kafka: each message takes effect exactly once.
 
 With a broker that has the topic "order.placed":
 

@@ -61,7 +61,7 @@ async def main() -> None:
     ):
         await server.wait_registered()
         place(17)
-        # A service runs the relay from its start; here it starts later to show the stored message.
+        # A service runs the relay from startup; here it starts later to show the stored message.
         async with Relay(
             orders, outbox, BranchPublisher(client), config=RelayConfig(retry_initial=0.1)
         ):

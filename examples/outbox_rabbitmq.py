@@ -1,4 +1,4 @@
-"""An outbox and an inbox over RabbitMQ: each message has its effect once.
+"""An outbox and an inbox over RabbitMQ: each message takes effect exactly once.
 
 With a RabbitMQ server:
 

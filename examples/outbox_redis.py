@@ -1,4 +1,4 @@
-"""An outbox and an inbox over a Redis stream: each message has its effect once.
+"""An outbox and an inbox over a Redis stream: each message takes effect exactly once.
 
 With Redis running:
 

@@ -1,4 +1,4 @@
-"""A Try that completes later: it answers PENDING, and the result is reported afterwards.
+"""A Try that completes later: it returns PENDING, and the result is reported afterwards.
 
 With `trypact dev` in another terminal:
 

@@ -4,16 +4,16 @@ With `trypact dev` in another terminal:
 
     $ python saga_pivot.py good-card
     seats held
-    the bank does not answer
-    the bank does not answer
+    the bank does not respond
+    the bank does not respond
     card charged
     the mailbox is full
     tickets sent
     the order is confirmed
     $ python saga_pivot.py bad-card
     seats held
-    the bank does not answer
-    the bank does not answer
+    the bank does not respond
+    the bank does not respond
     seats free again
     the order is cancelled: card declined
 """
@@ -46,14 +46,14 @@ class Seats:
 class Charge:
     def try_(self, call: Call[str], connection: Connection) -> None:
         if call.attempt < 3:
-            print("the bank does not answer")
-            raise trypact.RetryLater(0.1, "the bank does not answer")
+            print("the bank does not respond")
+            raise trypact.RetryLater(0.1, "the bank does not respond")
         if call.request == "bad-card":
             raise trypact.Refuse("card declined")
         print("card charged")
 
     def cancel(self, call: Call[str], connection: Connection) -> None:
-        raise AssertionError("a pivot is never cancelled: it decides")
+        raise AssertionError("a pivot is never cancelled: its result is the decision")
 
 
 @box.saga("send_tickets")
@@ -65,7 +65,7 @@ class Tickets:
         print("tickets sent")
 
     def cancel(self, call: Call[None], connection: Connection) -> None:
-        raise AssertionError("what comes after a pivot is never cancelled")
+        raise AssertionError("steps after a pivot are never cancelled")
 
 
 async def main(card: str) -> None:

@@ -65,7 +65,7 @@ def show(what: str, outcome: str) -> None:
 
 def create_tables() -> None:
     with engine.begin() as connection:
-        # The fence of an earlier run would treat the calls of this run as repetitions.
+        # The fence of an earlier run would treat the calls of this run as duplicates.
         fence.table.drop(connection, checkfirst=True)
         connection.execute(text("DROP TABLE IF EXISTS shelf"))
         connection.execute(text("CREATE TABLE shelf (free INT, held INT, sold INT)"))

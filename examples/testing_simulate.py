@@ -5,7 +5,7 @@ No coordinator is needed:
     $ python testing_simulate.py
     20 runs, 100 transactions: each was atomic
 
-A run that fails names its seed; `TRYPACT_SEED=17 python testing_simulate.py` repeats it.
+A run that fails names its seed; `TRYPACT_SEED=17 python testing_simulate.py` reproduces it.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""A shop that pays through a slow provider, whose webhook can be early, repeated, late or lost.
+"""A shop that pays through a slow provider, whose webhook can be early, duplicated, late or lost.
 
 docs/how-to/payment-providers.md explains the program, and shows how to run it.
 """
@@ -131,7 +131,7 @@ def webhook(key: str = Body(embed=True, pattern=r"^order-\d+/charge$")) -> None:
     try:
         payments.completer(client).run(xid, "charge", "try", lambda _: result_of(payment))
     except errors.CompletionTooEarly:
-        raise HTTPException(503, "repeat this webhook") from None
+        raise HTTPException(503, "retry this webhook") from None
     except (errors.AlreadyCompleted, errors.SkippedBeforeCompletion):
         pass
     except errors.CancelledBeforeCompletion:

@@ -213,10 +213,7 @@ def test_action_names_the_invalid_field_and_the_allowed_values(
     before = harness.rows()
     wrong = dict(action.request) | {"order_id": 0}
     reason = harness.refusal_of("try", action.verb, wrong)
-    assert reason == (
-        "invalid payload: order_id: 0 is out of range;"
-        " allowed: a whole number from 1 to 9007199254740991"
-    )
+    assert reason == ("invalid payload: order_id must be between 1 and 9007199254740991, got 0")
     missing = {key: value for key, value in action.request.items() if key != "order_id"}
     assert "order_id" in harness.refusal_of("try", action.verb, missing, xid="x2")
     assert harness.rows() == before

@@ -57,7 +57,7 @@ def test_address_book_rejects_invalid_and_too_many_addresses(
     engine = harness_of(harnesses.MEMBER).engine
     user_id = accounts.register(engine, "ada", PASSWORD).user_id
     with engine.begin() as connection:
-        with pytest.raises(Invalid, match="name: 0 characters"):
+        with pytest.raises(Invalid, match=r"name must be 1 to .* characters long, got 0"):
             addresses.save(connection, member_pb2.Address(user_id=user_id))
         with pytest.raises(NotFound, match="there is no user"):
             addresses.save(connection, an_address(user_id + 1))

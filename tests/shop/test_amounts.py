@@ -22,5 +22,5 @@ def test_negative_amount_has_a_sign() -> None:
     "amount", ["", "1.", ".5", "1.005", "-1.00", "1e2", "٣", "01.00", 1.0, None]
 )
 def test_amount_in_yuan_rejects_other_notations(amount: object) -> None:
-    with pytest.raises(Invalid, match="total_amount: "):
+    with pytest.raises(Invalid, match="total_amount must be "):
         amounts.cents("total_amount", amount)

@@ -10,13 +10,22 @@ from trypact_shop.contracts.errors import Invalid
 @pytest.mark.parametrize(
     ("values", "expected"),
     [
-        ({"type": 0}, "type: 0 is out of range"),
-        ({"name": ""}, "name: 0 characters"),
-        ({"deliver": ""}, "deliver: ''; allowed: PARTICIPANT.ACTION"),
-        ({"deliver": "member"}, "deliver: 'member'; allowed: PARTICIPANT.ACTION"),
-        ({"take_back": "Member.shorten"}, "take_back: 'Member.shorten'; allowed: PARTICIPANT"),
-        ({"reserve": "a.b"}, "release: ''; allowed: an action exactly if `reserve` is one"),
-        ({"is_final": True, "take_back": "a.b"}, "take_back: 'a.b'; allowed: empty, because"),
+        ({"type": 0}, "type must be between 1 and "),
+        ({"name": ""}, "name must be 1 to 64 characters long, got 0"),
+        ({"deliver": ""}, "deliver must be PARTICIPANT.ACTION, such as member.extend, got ''"),
+        (
+            {"deliver": "member"},
+            "deliver must be PARTICIPANT.ACTION, such as member.extend, got 'member'",
+        ),
+        (
+            {"take_back": "Member.shorten"},
+            "take_back must be PARTICIPANT.ACTION, such as member.extend, got 'Member.shorten'",
+        ),
+        ({"reserve": "a.b"}, "release must be set if and only if reserve is set, got ''"),
+        (
+            {"is_final": True, "take_back": "a.b"},
+            "take_back must be empty if the delivery is final, got 'a.b'",
+        ),
     ],
 )
 def test_business_rejects_invalid_values(values: dict[str, Any], expected: str) -> None:

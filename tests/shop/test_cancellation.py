@@ -65,4 +65,4 @@ def test_cancellation_error_names_the_field(cluster: ShopCluster) -> None:
     with pytest.raises(grpc.RpcError) as raised:
         cluster.order.CancelOrder(request, timeout=TIMEOUT)
     assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert "reason: 0 characters" in raised.value.details()
+    assert "reason must be 1 to 255 characters long, got 0" in raised.value.details()

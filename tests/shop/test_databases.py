@@ -143,5 +143,5 @@ def test_tables_of_an_earlier_version_are_rejected(harness_of: HarnessOf) -> Non
     # Other tests share the database, so its tables stay as they are.
     newer = Table("address", MetaData(), Column("floor", Integer))
     url = engine.url.render_as_string(hide_password=False)
-    with pytest.raises(Invalid, match="address is of an earlier version, without floor"):
+    with pytest.raises(Invalid, match="address is from an earlier version and lacks floor"):
         open_database(url, newer.metadata)

@@ -353,6 +353,8 @@ def test_page_shows_the_spending_of_orders_that_were_paid_while_it_had_no_consum
     ],
 )
 async def test_invalid_broker_url_is_rejected(url: str) -> None:
-    with pytest.raises(Invalid, match="allowed: SCHEME://HOST:PORT with the scheme redis, nats"):
+    with pytest.raises(
+        Invalid, match=r"(must be|use) SCHEME://HOST:PORT with the scheme redis, nats"
+    ):
         async with open_broker(url):
             pass

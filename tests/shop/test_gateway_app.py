@@ -99,7 +99,7 @@ async def test_cashier_page_of_a_closed_trade_leads_back_to_the_shop(merchant: M
 async def test_gateway_rejects_requests_with_an_invalid_signature(merchant: Merchant) -> None:
     page = await merchant.gateways["alipay"].page("17_1", 11_200, "tea")
     response = await merchant.http.post(page.url, data={**page.fields, "app_id": "2022"})
-    assert (response.status_code, response.text[:6]) == (400, "sign: ")
+    assert (response.status_code, response.text[:11]) == (400, "sign is not")
     response = await merchant.http.get("/v3/pay/transactions/out-trade-no/17_1")
     assert (response.status_code, response.json()["code"]) == (401, "SIGN_ERROR")
 
@@ -109,10 +109,20 @@ async def test_gateway_rejects_requests_with_an_invalid_signature(merchant: Merc
     [
         ("/cashier/18_1", {}, 404, "there is no trade 18_1"),
         ("/cashier/17_1", {}, 409, "trade 17_1 is paid"),
-        ("/cashier/17_1", {"callback": "never"}, 400, "callback: 'never'; allowed: none, late"),
-        ("/cashier/17_1", {"discount": "-1"}, 400, "discount: '-1' is not an amount"),
-        ("/faults", {"responses": "odd"}, 400, "responses: 'odd'; allowed: none, lost, slow"),
-        ("/faults", {"trades": "never"}, 400, "trades: 'never'; allowed: always, paid"),
+        ("/cashier/17_1", {"callback": "never"}, 400, "callback must be one of none, late"),
+        (
+            "/cashier/17_1",
+            {"discount": "-1"},
+            400,
+            "discount must be an amount such as 12 or 12.50, got '-1'",
+        ),
+        (
+            "/faults",
+            {"responses": "odd"},
+            400,
+            "responses must be one of none, lost, slow, refused, got 'odd'",
+        ),
+        ("/faults", {"trades": "never"}, 400, "trades must be always or paid, got 'never'"),
     ],
 )
 async def test_gateway_explains_rejected_forms(

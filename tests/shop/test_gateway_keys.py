@@ -47,7 +47,7 @@ def test_wechat_secret_is_created_once_and_has_32_characters(tmp_path: Path) -> 
     (tmp_path / "wechat.secret").write_text("0123456789abcdef" * 2 + "\n")
     assert load_secret(tmp_path) == b"0123456789abcdef" * 2
     (tmp_path / "wechat.secret").write_text("short")
-    with pytest.raises(Invalid, match=r"wechat\.secret: 5 characters; allowed: 32 characters"):
+    with pytest.raises(Invalid, match=r"of 32 characters, but .*wechat\.secret has 5"):
         load_secret(tmp_path)
 
 

@@ -109,7 +109,7 @@ def test_bill_lists_payments_and_refunds(trades: Trades) -> None:
 def test_trade_error_names_the_invalid_field(
     trades: Trades, fields: dict[str, Any], field: str
 ) -> None:
-    with pytest.raises(Invalid, match=f"^{field}: "):
+    with pytest.raises(Invalid, match=f"^{field} must "):
         opened(trades, **fields)
     with pytest.raises(NotFound):
         trades.get("17_1", NOW)
@@ -117,7 +117,7 @@ def test_trade_error_names_the_invalid_field(
 
 def test_discount_is_less_than_the_amount(trades: Trades) -> None:
     opened(trades)
-    with pytest.raises(Invalid, match=r"^discount: "):
+    with pytest.raises(Invalid, match=r"^discount must "):
         trades.pay("17_1", NOW, discount_cents=11_200)
     assert trades.pay("17_1", NOW, discount_cents=11_199).discount_cents == 11_199
 

@@ -79,7 +79,7 @@ async def test_forged_callback_is_rejected_and_repeated(shop: Merchant) -> None:
 
 async def test_callback_for_another_application_is_rejected(shop: Merchant) -> None:
     await shop.buy()
-    with pytest.raises(Invalid, match=r"app_?id: '2021'; allowed: 2022"):
+    with pytest.raises(Invalid, match=r"app_?id must be 2022, got '2021'"):
         shop.read(shop.open_gateways(app_id="2022")[shop.name])
 
 

@@ -85,7 +85,7 @@ async def test_order_stays_pending_when_the_coordinator_is_unavailable(
             await orders.SubmitOrder(_request(), timeout=TIMEOUT)
         assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
         expected.append(raised.value.details())
-    assert "repeat the request with its request_id" in expected[0]
+    assert "retry the request with the same request_id" in expected[0]
     (order,) = (await orders.ListOrders(order_pb2.ListOrdersRequest(), timeout=TIMEOUT)).orders
     assert order.status == order_pb2.ORDER_STATUS_PENDING
     assert all(f"order {order.order_id}: " in details for details in expected)
@@ -110,7 +110,7 @@ async def test_order_gets_no_number_when_its_lookups_are_unavailable(serve: Any)
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await orders.SubmitOrder(_request(), timeout=TIMEOUT)
     assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert "member does not answer" in raised.value.details()
+    assert "member does not respond" in raised.value.details()
     listed = await orders.ListOrders(order_pb2.ListOrdersRequest(), timeout=TIMEOUT)
     assert list(listed.orders) == []
 
@@ -202,4 +202,4 @@ async def test_order_service_reports_a_database_error_as_unavailable(
         await stub.SubmitOrder(_request())
 
     assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert raised.value.details() == "the database does not answer (OperationalError)"
+    assert raised.value.details() == "the database does not respond (OperationalError)"

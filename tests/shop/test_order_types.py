@@ -190,7 +190,7 @@ async def test_booking_is_accepted_and_received_at_the_check_in(shop: VirtualGoo
     order = await shop.order(BOOKING, paid=True, extra="Monday, 10:00")
     (part,) = order.shops
     assert (order.status, part.code) == (PAID, "")
-    with pytest.raises(Invalid, match="is a booking; allowed: empty"):
+    with pytest.raises(Invalid, match=r"must be empty, because order .* is a booking"):
         await shop.changes.ship(part.order_id, order_pb2.Parcel(parcel_number="SF1"))
     for _ in range(2):
         order, refused = await shop.changes.ship(part.order_id, order_pb2.Parcel())
@@ -205,7 +205,7 @@ async def test_booking_is_accepted_and_received_at_the_check_in(shop: VirtualGoo
 
 async def test_redemption_rejects_a_malformed_code(shop: VirtualGoodsShop) -> None:
     for code in ("", "x", "12", "x-12", "²-A"):
-        with pytest.raises(Invalid, match="code: "):
+        with pytest.raises(Invalid, match=r"^code (is not valid|must be 1 to 255 characters)"):
             await shop.changes.redeem(code)
 
 

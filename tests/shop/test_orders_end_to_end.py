@@ -214,16 +214,25 @@ def test_concurrent_orders_never_oversell_stock(cluster: ShopCluster) -> None:
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
-        ({"request_id": ""}, "request_id: 0 characters; allowed: a text of 1 to 64 characters"),
-        ({"request_id": "x" * 65}, "request_id: 65 characters"),
-        ({"request_id": "é"}, "request_id: 'é'; allowed: visible ASCII characters"),
-        ({"buyer_user_id": 0}, "buyer_user_id: 0 is out of range"),
-        ({"buyer_user_id": -1}, "buyer_user_id: -1 is out of range"),
-        ({"coupon_ids": [-5]}, "coupon_ids: -5 is out of range"),
-        ({"coupon_ids": [5, 5]}, "coupon_ids: 5 is named twice"),
-        ({"money_paid_cents": -1}, "money_paid_cents: -0.01 yuan is out of range"),
-        ({"money_paid_cents": 10**13}, "money_paid_cents: 100000000000.00 yuan is out of range"),
-        ({"money_paid_cents": 1101}, "money_paid_cents: coins and balance are 0.01 yuan more than"),
+        ({"request_id": ""}, "request_id must be 1 to 64 characters long, got 0"),
+        ({"request_id": "x" * 65}, "request_id must be 1 to 64 characters long, got 65"),
+        ({"request_id": "é"}, "request_id must consist of visible ASCII characters, got 'é'"),
+        ({"buyer_user_id": 0}, "buyer_user_id must be between 1 and 9007199254740991, got 0"),
+        ({"buyer_user_id": -1}, "buyer_user_id must be between 1 and 9007199254740991, got -1"),
+        ({"coupon_ids": [-5]}, "coupon_ids must be between 1 and 9007199254740991, got -5"),
+        ({"coupon_ids": [5, 5]}, "coupon_ids must not contain duplicates, got 5 twice"),
+        (
+            {"money_paid_cents": -1},
+            "money_paid_cents must be between 0.00 and 10000000000.00 yuan, got -0.01 yuan",
+        ),
+        (
+            {"money_paid_cents": 10**13},
+            "money_paid_cents must be between 0.00 and 10000000000.00 yuan, got 100000000000.00",
+        ),
+        (
+            {"money_paid_cents": 1101},
+            "money_paid_cents and coins together exceed the price by 0.01",
+        ),
     ],
 )
 def test_order_request_error_names_the_field_and_the_allowed_values(
@@ -239,12 +248,15 @@ def test_order_request_error_names_the_field_and_the_allowed_values(
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [
-        ([(1, 0)], "quantity: 0 is out of range"),
-        ([(1, -1)], "quantity: -1 is out of range"),
-        ([(1, 10_001)], "quantity: 10001 is out of range"),
-        ([(0, 1)], "sku_id: 0 is out of range"),
-        ([(1, 1), (1, 1)], "lines.sku_id: 1 is named twice"),
-        ([(sku_id, 1) for sku_id in range(1, 52)], "lines (how many): 51 is out of range"),
+        ([(1, 0)], "quantity must be between 1 and 10000, got 0"),
+        ([(1, -1)], "quantity must be between 1 and 10000, got -1"),
+        ([(1, 10_001)], "quantity must be between 1 and 10000, got 10001"),
+        ([(0, 1)], "sku_id must be between 1 and 9007199254740991, got 0"),
+        ([(1, 1), (1, 1)], "lines.sku_id must not contain duplicates, got 1 twice"),
+        (
+            [(sku_id, 1) for sku_id in range(1, 52)],
+            "number of lines must be between 1 and 50, got 51",
+        ),
     ],
 )
 def test_order_lines_error_names_the_field_and_the_allowed_values(

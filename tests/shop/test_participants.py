@@ -146,16 +146,25 @@ def test_inventory_accepts_the_confirm_of_a_repeated_deduction_after_a_return(
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [
-        ([], "lines (how many): 0 is out of range; allowed: a whole number from 1 to 50"),
-        ([{"sku_id": n + 1, "quantity": 1} for n in range(51)], "lines (how many): 51"),
-        ([{"sku_id": 1, "quantity": 1}] * 2, "lines.sku_id: 1 is named twice"),
-        ([{"sku_id": 1, "quantity": 0}], "lines[0]: quantity: 0 is out of range"),
-        ([{"sku_id": 1, "quantity": -3}], "lines[0]: quantity: -3 is out of range"),
-        ([{"sku_id": 1, "quantity": 10_001}], "allowed: a whole number from 1 to 10000"),
-        ([{"sku_id": 1, "quantity": 1.5}], "lines[0].quantity: is a number, not an integer"),
-        ([{"sku_id": 1, "quantity": "2"}], "lines[0].quantity: is a string, not an integer"),
-        ([{"sku_id": 1, "quantity": True}], "lines[0].quantity: is a boolean, not an integer"),
-        ([{"sku_id": 2**53, "quantity": 1}], "lines[0]: sku_id: 9007199254740992 is out of"),
+        ([], "number of lines must be between 1 and 50, got 0"),
+        (
+            [{"sku_id": n + 1, "quantity": 1} for n in range(51)],
+            "number of lines must be between 1 and 50, got 51",
+        ),
+        (
+            [{"sku_id": 1, "quantity": 1}] * 2,
+            "lines.sku_id must not contain duplicates, got 1 twice",
+        ),
+        ([{"sku_id": 1, "quantity": 0}], "lines[0]: quantity must be between 1 and 10000, got 0"),
+        ([{"sku_id": 1, "quantity": -3}], "lines[0]: quantity must be between 1 and 10000, got -3"),
+        ([{"sku_id": 1, "quantity": 10_001}], "must be between 1 and 10000, got 10001"),
+        ([{"sku_id": 1, "quantity": 1.5}], "lines[0].quantity is a number, not an integer"),
+        ([{"sku_id": 1, "quantity": "2"}], "lines[0].quantity is a string, not an integer"),
+        ([{"sku_id": 1, "quantity": True}], "lines[0].quantity is a boolean, not an integer"),
+        (
+            [{"sku_id": 2**53, "quantity": 1}],
+            "lines[0]: sku_id must be between 1 and 9007199254740991, got 9007199254740992",
+        ),
     ],
 )
 def test_inventory_rejects_invalid_lines_with_the_allowed_values(
@@ -382,7 +391,7 @@ def test_balance_refuses_overdraft_and_unknown_accounts(harness_of: HarnessOf) -
 def test_balance_rejects_invalid_amounts(harness_of: HarnessOf, amount: int) -> None:
     harness = harness_of(harnesses.BALANCE)
     reason = harness.refusal_of("try", "freeze", _freeze(amount))
-    assert f"amount: {amount} is out of range; allowed: a whole number from 1 to" in reason
+    assert f"amount must be between 1 and 1000000000000, got {amount}" in reason
 
 
 def test_refunds_never_exceed_the_amount_spent_when_concurrent(harness_of: HarnessOf) -> None:
@@ -577,20 +586,44 @@ def test_order_refuses_large_orders_blocked_buyers_and_used_numbers(harness_of: 
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        ({"items": []}, "items (how many): 0 is out of range"),
-        ({"money_paid_cents": 1101}, "coins and balance are 0.01 yuan more than the price"),
-        ({"money_paid_cents": 1100, "coins_paid": 1}, "coins and balance are 0.01 yuan more than"),
-        ({"coupons": [_coupon(0, 1601)]}, "1601 is more than the price of the discounted goods"),
-        ({"coupons": [_coupon(12, 1)]}, "1 is more than the price of the discounted goods"),
-        ({"coupons": [_coupon(0, 1), _coupon(11, 1600)]}, "discounted goods; allowed: at most 0"),
-        ({"coupons": [_coupon(11, 1), _coupon(11, 1)]}, "coupons: they cannot be combined"),
-        ({"money_paid_cents": -1}, "money_paid_cents: -0.01 yuan is out of range"),
-        ({"coupons": [_coupon(0, -1)]}, "discount_cents: -0.01 yuan is out of range"),
-        ({"coupons": [_coupon(0, 1) | {"coupon_id": 0}]}, "coupon_id: 0 is out of range"),
-        ({"buyer_user_id": 0}, "buyer_user_id: 0 is out of range"),
-        ({"shipping": [_fee(12)]}, "shipping.shop_id: 12 sells no item"),
-        ({"shipping": [_fee(11), _fee(11)]}, "shipping.shop_id: 11 is named twice"),
-        ({"shipping": [_fee(11, 0)]}, "ship_expense_cents: 0.00 yuan is out of range"),
+        ({"items": []}, "number of items must be between 1 and 50, got 0"),
+        ({"money_paid_cents": 1101}, "coins together exceed the price by 0.01 yuan"),
+        (
+            {"money_paid_cents": 1100, "coins_paid": 1},
+            "coins together exceed the price by 0.01 yuan",
+        ),
+        ({"coupons": [_coupon(0, 1601)]}, "the price of the discounted goods, got 1601"),
+        ({"coupons": [_coupon(12, 1)]}, "the price of the discounted goods, got 1"),
+        (
+            {"coupons": [_coupon(0, 1), _coupon(11, 1600)]},
+            "must be at most 0, the price of the discounted goods",
+        ),
+        ({"coupons": [_coupon(11, 1), _coupon(11, 1)]}, "coupons cannot be combined"),
+        (
+            {"money_paid_cents": -1},
+            "money_paid_cents must be between 0.00 and 10000000000.00 yuan, got -0.01 yuan",
+        ),
+        (
+            {"coupons": [_coupon(0, -1)]},
+            "discount_cents must be between 0.00 and 10000000000.00 yuan, got -0.01 yuan",
+        ),
+        (
+            {"coupons": [_coupon(0, 1) | {"coupon_id": 0}]},
+            "coupon_id must be between 1 and 9007199254740991, got 0",
+        ),
+        ({"buyer_user_id": 0}, "buyer_user_id must be between 1 and 9007199254740991, got 0"),
+        (
+            {"shipping": [_fee(12)]},
+            "shipping.shop_id must be a shop that sells one of the items, got 12",
+        ),
+        (
+            {"shipping": [_fee(11), _fee(11)]},
+            "shipping.shop_id must not contain duplicates, got 11 twice",
+        ),
+        (
+            {"shipping": [_fee(11, 0)]},
+            "ship_expense_cents must be between 0.01 and 10000000000.00 yuan, got 0.00 yuan",
+        ),
     ],
 )
 def test_order_rejects_inconsistent_amounts(

@@ -232,7 +232,7 @@ def test_paid_order_has_nothing_to_pay(payer: Payer) -> None:
     with pytest.raises(grpc.RpcError) as raised:
         payer.open()
     assert raised.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-    assert raised.value.details() == f"order {payer.order_id} is PAID; allowed: CREATED"
+    assert raised.value.details() == f"order {payer.order_id} is PAID; it must be CREATED"
 
 
 def test_payment_flow_equals_the_bill_of_the_gateway(payer: Payer) -> None:

@@ -91,8 +91,8 @@ async def test_rejected_callback_is_logged_and_changes_nothing(shop: PaymentServ
     assert shop.statuses() == [Status.OPEN]
     log = shop.opened["payment"].rows()["pay_log"]
     assert [(row["gateway"], row["out_trade_no"], row["error"].split(";")[0]) for row in log] == [
-        ("wechat", "", "Wechatpay-Signature: the signature is not valid"),
-        ("wechat", "", "appid: '2022'"),
+        ("wechat", "", "Wechatpay-Signature is not a valid signature"),
+        ("wechat", "", "appid must be 2021, got '2022'"),
         ("wechat", "8_1", "there is no trade 8_1 at wechat"),
         ("alipay", "7_1", "there is no trade 7_1 at alipay"),
     ]

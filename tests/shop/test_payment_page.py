@@ -74,9 +74,9 @@ def test_payment_page_leads_to_the_order_when_nothing_is_left_to_pay(payer: Paye
 @pytest.mark.parametrize(
     ("changes", "status", "expected"),
     [
-        ({"orderSn": "x"}, 400, "orderSn: 'x'"),
+        ({"orderSn": "x"}, 400, "orderSn must be an order number, got 'x'"),
         ({"order_id": 17}, 404, "no order 17"),
-        ({"gateway": "cash"}, 400, "gateway: 'cash'; allowed: alipay, wechat"),
+        ({"gateway": "cash"}, 400, "gateway must be one of alipay, wechat, got 'cash'"),
     ],
 )
 def test_payment_page_explains_wrong_parameters(

@@ -115,7 +115,7 @@ def test_line_costs_add_up_to_the_price(cart: Cart) -> None:
 @pytest.mark.parametrize("pieces", [0, -1, 3])
 def test_refund_rejects_pieces_out_of_range(pieces: int) -> None:
     left = refundable(Cart([Shop(1, [Line(7, 2, 100)])]))
-    with pytest.raises(ValueError, match=f"pieces: {pieces} is out of range; allowed: 1 to 2"):
+    with pytest.raises(ValueError, match=f"pieces must be between 1 and 2, got {pieces}"):
         left.refund(7, pieces)
 
 

@@ -51,7 +51,7 @@ def run_inventory(run: Run, tmp_path: Path) -> Run:
 @pytest.mark.parametrize(
     ("url", "code", "expected"),
     [
-        ("nonsense", 2, "'nonsense' is not an URL; allowed: sqlite:///FILE, postgresql://"),
+        ("nonsense", 2, "must be a URL, got 'nonsense'; use sqlite:///FILE, postgresql://"),
         ("oracle://x/y", 2, "oracle is not supported"),
         ("mysql://nobody@127.0.0.1:1/x", 1, "the database cannot be used"),
         ("sqlite://", 2, "must be a file, not in memory"),
@@ -135,7 +135,7 @@ def test_failpoint_kills_only_at_its_operation(
 def test_child_start_failure_includes_the_log(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "import sys; sys.exit('Error: no money\\nhint')"]
     child = Child("poor", command, "", tmp_path)
-    message = r"poor did not start: it ended with 1 \(Error: no money\); see .*\n.*\nhint"
+    message = r"poor did not start: it exited with code 1 \(Error: no money\); see .*\n.*\nhint"
     with pytest.raises(ChildFailed, match=message):
         child.start()
 
@@ -161,5 +161,5 @@ def test_child_that_ends_right_after_listening_can_be_restarted(
     child.wait_ready()
 
     assert (child.endpoint, child.returncode) == ("127.0.0.1:5", -signal.SIGKILL)
-    with pytest.raises(ChildFailed, match="it ended with 3"):
+    with pytest.raises(ChildFailed, match="it exited with code 3"):
         child.start()

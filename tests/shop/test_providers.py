@@ -66,7 +66,7 @@ async def test_provider_rejects_a_malformed_parcel_number(number: bytes) -> None
 @pytest.mark.parametrize("url", ["127.0.0.1:7071", "http://", "http://host:port"])
 async def test_provider_needs_an_http_url(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     monkeypatch.setenv(SMS_VARIABLE, url)
-    with pytest.raises(Invalid, match=r"TRYPACT_SHOP_SMS: (is not an HTTP URL|has an invalid)"):
+    with pytest.raises(Invalid, match=r"TRYPACT_SHOP_SMS (is not an HTTP URL|has an invalid)"):
         async with open_provider("sms", SMS_VARIABLE):
             pass
 

@@ -27,7 +27,7 @@ def test_item_is_rated_once_after_its_receipt(cluster: ShopCluster, goods: Buyer
     (item,) = order.shops[0].items
     assert item.rate_status == order_pb2.RATE_STATUS_UNSPECIFIED
     assert rate(cluster, item.order_id, 5) == (
-        f"order {item.order_id} is PAID; allowed: RECEIVED or COMPLETED"
+        f"order {item.order_id} is PAID; it must be RECEIVED or COMPLETED"
     )
     deliver(cluster, order)
 
@@ -37,20 +37,29 @@ def test_item_is_rated_once_after_its_receipt(cluster: ShopCluster, goods: Buyer
         return order_pb2.RateStatus.Name(item.rate_status).removeprefix("RATE_STATUS_")
 
     assert status() == "RATABLE"
-    assert rate(cluster, item.order_id, 6).startswith("stars: 6 is out of range")
+    assert rate(cluster, item.order_id, 6).startswith("stars must be between 0 and 5, got 6")
     assert (
-        rate(cluster, item.order_id, 0, "more") == "the item has no rating; allowed: 1 to 5 stars"
+        rate(cluster, item.order_id, 0, "more")
+        == "the item has no rating yet; rate it with 1 to 5 stars first"
     )
-    assert rate(cluster, item.order_id, 5, "x" * (RATING_CHARACTERS_MAX + 1)).startswith("text: ")
+    assert rate(cluster, item.order_id, 5, "x" * (RATING_CHARACTERS_MAX + 1)).startswith(
+        "text must"
+    )
     longest = "x" * RATING_CHARACTERS_MAX
     for _ in range(2):
         assert rate(cluster, item.order_id, 4, longest) == ""
         assert status() == "RATED"
-    assert rate(cluster, item.order_id, 1) == "the item is rated; allowed: one addition"
+    assert (
+        rate(cluster, item.order_id, 1)
+        == "the item is already rated, and a rating can have only one addition"
+    )
     for _ in range(2):
         assert rate(cluster, item.order_id, 0, "still good") == ""
         assert status() == "CLOSED"
-    assert rate(cluster, item.order_id, 0, "and more") == "the item is rated; allowed: one addition"
+    assert (
+        rate(cluster, item.order_id, 0, "and more")
+        == "the item is already rated, and a rating can have only one addition"
+    )
 
     query = rating_pb2.ListRatingsRequest(sku_id=goods.sku_id)
     listed = cluster.ratings.ListRatings(query, timeout=TIMEOUT)

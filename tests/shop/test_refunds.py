@@ -102,7 +102,7 @@ async def test_ended_order_can_be_deleted_and_restored(shop: RefundShop) -> None
                 for x in (False, True)
             ]
 
-    with pytest.raises(PreconditionFailed, match="order 7 is PAID; allowed: CANCELLED, CLOSED"):
+    with pytest.raises(PreconditionFailed, match="order 7 is PAID; it must be CANCELLED, CLOSED"):
         delete(order_pb2.DELETION_RESTORABLE)
     await shop.refund({})
     assert delete(order_pb2.DELETION_RESTORABLE) == [0, 1]
@@ -133,11 +133,11 @@ async def test_refund_with_a_version_is_paid_once(shop: RefundShop) -> None:
 
 
 async def test_refund_rejects_items_that_cannot_be_refunded(shop: RefundShop) -> None:
-    with pytest.raises(Invalid, match=r"items.quantity of 2007: 4 is out of range; .* from 1 to 3"):
+    with pytest.raises(Invalid, match=r"items.quantity of 2007 must be between 1 and 3, got 4"):
         await shop.refund({TEA: 4})
-    with pytest.raises(Invalid, match=r"items.order_id: 99; allowed: an item of order 7"):
+    with pytest.raises(Invalid, match=r"items.order_id must be an item of order 7, got 99"):
         await shop.refund({99: 1})
-    with pytest.raises(Invalid, match="version: 0 with items"):
+    with pytest.raises(Invalid, match="version is required with items"):
         await shop.changes.refund(ORDER_ID, {TEA: 1}, "no tea")
     await shop.changes.ship(TEA_SHOP, PARCEL)
     _, refused = await shop.refund({TEA: 1})
@@ -156,10 +156,10 @@ async def test_return_is_refunded_after_the_goods_arrive(shop: RefundShop) -> No
     # The order is not settled before the return has ended.
     await shop.wait_days(4)
     assert (await shop.get()).shops[0].status == RECEIVED
-    with pytest.raises(PreconditionFailed, match="; allowed: RECEIVE, REJECT"):
+    with pytest.raises(PreconditionFailed, match="; the next step must be RECEIVE or REJECT"):
         await shop.answer(return_id, Step.AGREE)
     assert await shop.answer(return_id, Step.RECEIVE) == ReturnState.IN_REVIEW
-    with pytest.raises(PreconditionFailed, match="is IN_REVIEW; allowed"):
+    with pytest.raises(PreconditionFailed, match="is IN_REVIEW; the next step must be"):
         await shop.answer(return_id, Step.RECEIVE)
     assert (shop.stock()[0], (await shop.get()).refunded_cents) == ((4, 3, 0), 0)
     assert await shop.answer(return_id, Step.AGREE) == ReturnState.REFUNDED
@@ -223,7 +223,7 @@ async def test_return_continues_without_answers(shop: RefundShop) -> None:
 async def test_platform_decides_after_an_appeal(shop: RefundShop) -> None:
     await shop.changes.ship(TEA_SHOP, PARCEL)
     return_id = await shop.apply(keeps_goods=True)
-    with pytest.raises(PreconditionFailed, match="is APPLIED; allowed: AGREE"):
+    with pytest.raises(PreconditionFailed, match="is APPLIED; the next step must be AGREE"):
         await shop.answer(return_id, Step.APPEAL)
     assert (
         await shop.answer(return_id, Step.REJECT, remark="it is green tea") == ReturnState.REJECTED
@@ -388,11 +388,11 @@ async def test_list_of_a_seller_starts_with_unanswered_ratings(shop: RefundShop)
 
 async def test_return_requires_a_shipped_order_without_another_return(shop: RefundShop) -> None:
     with pytest.raises(
-        PreconditionFailed, match="order 1007 is PAID; allowed: SHIPPED or RECEIVED"
+        PreconditionFailed, match="order 1007 is PAID; it must be SHIPPED or RECEIVED"
     ):
         await shop.apply()
     await shop.changes.ship(TEA_SHOP, PARCEL)
-    with pytest.raises(Invalid, match=r"items.quantity of 2007: 4 is out of range"):
+    with pytest.raises(Invalid, match=r"items.quantity of 2007 must be between 1 and \d, got 4"):
         await shop.apply(pieces={TEA: 4})
     await shop.apply()
     with pytest.raises(PreconditionFailed, match="order 1007 has an open return"):

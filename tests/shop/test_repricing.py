@@ -127,11 +127,11 @@ async def test_new_price_is_rejected_when_the_order_has_changed(shop: RefundShop
         (
             1101,
             5000,
-            "shop_discount_cents: 11.01 yuan is out of range; .* to 11.00 yuan",
+            "shop_discount_cents must be between .* and 11.00 yuan, got 11.01 yuan",
         ),
-        (-1, None, "shop_discount_cents: -0.01 yuan is out of range"),
-        (500, None, "shop_discount_cents: 5.00 yuan leaves 0.00 yuan to pay"),
-        (0, -1, "ship_expense_cents: -0.01 yuan is out of range"),
+        (-1, None, "shop_discount_cents must be between .*, got -0.01 yuan"),
+        (500, None, "shop_discount_cents must leave .*, but 5.00 yuan leaves 0.00 yuan to pay"),
+        (0, -1, "ship_expense_cents must be between .*, got -0.01 yuan"),
     ],
 )
 async def test_new_price_must_leave_an_amount_to_pay(
@@ -146,7 +146,7 @@ async def test_new_price_keeps_the_discount_of_the_coupon(shop: RefundShop) -> N
     with shop.orders.begin() as connection:
         connection.execute(update(order_submission).values(priced=payload.encode(priced).decode()))
     with pytest.raises(
-        Invalid, match=r"shop_discount_cents: 2.99 yuan is out of range; .* 3.00 to"
+        Invalid, match=r"shop_discount_cents must be between 3.00 and .*, got 2.99 yuan"
     ):
         await shop.changes.reprice(SHOP_ORDER, 299)
 

@@ -173,7 +173,9 @@ def test_platform_decides_appeals(
     appeal = return_pb2.ChangeReturnRequest(
         return_id=return_id, step=return_pb2.RETURN_STEP_APPEAL, remark="it was not"
     )
-    assert "is a step of the buyer" in refusal_of(cluster.returns.ChangeReturn, appeal, PLATFORM)
+    assert "only the buyer can take the step" in refusal_of(
+        cluster.returns.ChangeReturn, appeal, PLATFORM
+    )
     cluster.returns.ChangeReturn(appeal, timeout=TIMEOUT)
 
     assert f'value="{return_id}"' not in seller.open("/office/returns")
@@ -222,7 +224,7 @@ def test_office_adds_stock_and_changes_the_price(seller: StorefrontUser, goods: 
     fields = {"sku_id": str(goods.sku_id), "warehouse_id": "1", "pieces": "5"}
     seller.open("/office/stock")
     seller.post("/office/stock", **fields, price="7,5")
-    assert seller.problem() == "Price: '7,5' is not an amount; allowed: 12 or 12.50."
+    assert seller.problem() == "Price must be an amount such as 12 or 12.50, got '7,5'."
 
     seller.post("/office/stock", **fields, price="7.50")
 

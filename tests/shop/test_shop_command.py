@@ -180,7 +180,7 @@ def test_shop_command_pays_and_cancels_orders(buyer: Buyer, run: Run, call: Call
     assert f"cause: order refused: illegal_cancel: order {paid} is PAID" in err
     code, _, err = run("pay", cancelled)
     assert (code, len(err.splitlines())) == (1, 3)
-    assert f"cause: order {cancelled} is CANCELLED; allowed: CREATED" in err
+    assert f"cause: order {cancelled} is CANCELLED; it must be CREATED" in err
 
 
 def test_shop_command_shows_the_snapshots_of_a_repriced_order(
@@ -236,7 +236,11 @@ def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> Non
         (("place", 1, "--buyer", 10**40), 2, "is not in the range"),
         (("place", 1, "--buyer", 1, "--balance", 800), 2, "'800' is not an amount in yuan with"),
         (("place", 1), 2, "--buyer"),
-        (("place", 1, "--buyer", 0), 2, "buyer_user_id: 0 is out of range"),
+        (
+            ("place", 1, "--buyer", 0),
+            2,
+            "buyer_user_id must be between 1 and 9007199254740991, got 0",
+        ),
         (("place", 1, "--buyer", 1, "--request-id", "é"), 2, "visible ASCII"),
         (("call", "order.GetOrder", {"order": 17}), 2, 'no field named "order"'),
         (("call", "order.GetOrder", "17"), 2, "Pass a JSON object with {order_id}"),
@@ -267,7 +271,8 @@ def test_call_reads_the_account_of_a_seller_from_stdin(
         return run("call", "member.Register", "-")
 
     code, _, err = register()
-    assert (code, "shop_ids: 0 shops; allowed: the shops of a seller" in err) == (2, True)
+    expected = "shop_ids must list the shops of a seller, and be empty for other roles, got 0"
+    assert (code, expected in err) == (2, True)
     code, out, _ = register(11)
     assert (code, json.loads(out)["shop_ids"]) == (0, [11])
     assert register(11) == (0, out, "")
@@ -298,7 +303,7 @@ def test_deposit_is_added_once_for_each_request_id(buyer: Buyer, run: Run) -> No
         assert deposit(1, request_id=generated)[0] == 0
 
     code, _, err = deposit(600, request_id=request_id)
-    assert (code, "applied before, with other values" in err) == (CONFLICT, True)
+    assert (code, "already applied, with different values" in err) == (CONFLICT, True)
     for invalid in (request_id + "x", "", " ", "a\nb", "\udcff"):
         assert deposit(600, request_id=invalid)[0] == 2
     assert buyer.money() == (10_502, 0, 0)
@@ -326,7 +331,7 @@ def test_deposit_without_a_response_shows_its_request_id(
 ) -> None:
     monkeypatch.setenv(environment_variable("balance"), "127.0.0.1:1")
     _, _, err = run("call", "balance.Deposit", {"user_id": 1, "coins": 5, "request_id": "a b"})
-    assert "repeat it with the request id 'a b'" in err
+    assert "retry it with the request id 'a b'" in err
     assert "request id" not in run("call", "balance.ListAccounts")[2]
 
 
@@ -345,7 +350,7 @@ def test_shop_command_adds_stock_deposits_and_coupons(buyer: Buyer, run: Run, ca
     call("coupon.IssueCoupon", **coupon)
     assert run("call", "coupon.IssueCoupon", coupon | {"coupon_price_cents": 31})[0] == CONFLICT
     code, _, err = run("call", "coupon.IssueCoupon", coupon | {"coupon_price_cents": 0})
-    assert (code, "0.01 to 10000000000.00 yuan" in err) == (2, True)
+    assert (code, "between 0.01 and 10000000000.00 yuan" in err) == (2, True)
     # It has expired on 2020-02-29.
     call(
         "coupon.IssueCoupon", **coupon | {"coupon_id": number + 1_000}, expire_time_s=1_582_934_400
@@ -376,7 +381,7 @@ def test_shop_command_sells_goods_of_a_new_order_type(buyer: Buyer, run: Run, ca
     call("inventory.AddStock", goods=goods, warehouse_id=1)
 
     code, _, err = run("place", sku_id, "--buyer", buyer.user_id)
-    assert (code, "extra: Phone is missing" in err) == (2, True)
+    assert (code, "extra is required for this order type (Phone)" in err) == (2, True)
     extra = ("--buyer", buyer.user_id, "--extra", "13800000001")
     code, _, err = run("place", sku_id, buyer.sku_id, *extra)
     assert (code, "credit cannot be ordered together with tea" in err) == (2, True)
@@ -416,7 +421,7 @@ def test_shop_command_reports_unavailable_services(
         code, out, err = run(*words)
         assert (code, out) == (1, "")
         assert len(err.splitlines()) == 3
-        assert "does not answer at 127.0.0.1:1" in err
+        assert "does not respond at 127.0.0.1:1" in err
         assert "trypact shop up" in err
 
 

@@ -182,7 +182,7 @@ def test_storefront_applies_the_chosen_coupons(
     assert "¥6.00" in user.open(f"/checkout?coupon={coupon_id}")
     # Two coupons for all shops cannot be combined. The page keeps the choice.
     user.open(f"/checkout?coupon={coupon_id}&coupon={coupon_id - 1}")
-    assert "Coupons: they cannot be combined" in user.problem()
+    assert "Coupons cannot be combined" in user.problem()
     assert (user.page.count(" checked"), "Place order" in user.page) == (2, False)
 
 
@@ -806,7 +806,7 @@ def test_storefront_office_changes_the_price_of_an_unpaid_order(
     seller.open("/office/prices")
     fields = {"shop_order_id": number, "version": str(order.version)}
     seller.post("/office/prices", **fields, discount="1,50", shipping="6")
-    assert seller.problem() == "Discount: '1,50' is not an amount; allowed: 12 or 12.50."
+    assert seller.problem() == "Discount must be an amount such as 12 or 12.50, got '1,50'."
     assert 'name="shipping" value="6"' in seller.page
 
     seller.post("/office/prices", **fields, discount="1.50", shipping="6")

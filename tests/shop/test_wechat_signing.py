@@ -74,12 +74,12 @@ def test_message_is_accepted_unchanged_and_for_five_minutes(
 def test_resource_is_decrypted_with_its_secret_only() -> None:
     resource = wechat_signing.encrypt({"out_trade_no": "17_1"}, SECRET)
     assert wechat_signing.decrypt(resource, SECRET) == {"out_trade_no": "17_1"}
-    with pytest.raises(Invalid, match=r"^resource: .*InvalidTag"):
+    with pytest.raises(Invalid, match=r"^resource cannot be decrypted .*InvalidTag"):
         wechat_signing.decrypt(resource, SECRET[::-1])
 
 
 @pytest.mark.parametrize("changes", [{"nonce": None}, {"ciphertext": "é"}, {"ciphertext": None}])
 def test_malformed_resource_is_rejected(changes: dict[str, Any]) -> None:
     resource = wechat_signing.encrypt({"out_trade_no": "17_1"}, SECRET)
-    with pytest.raises(Invalid, match=r"^resource: "):
+    with pytest.raises(Invalid, match=r"^resource cannot be decrypted "):
         wechat_signing.decrypt(resource | changes, SECRET)

@@ -50,8 +50,8 @@ def call_command(method: str | None, body: str) -> None:
     BODY is the request as JSON, or `-` to read it from stdin. Without METHOD, the command lists
     the methods that the operator may call, with their fields.
 
-    A missing `request_id` is generated and printed, so that you can repeat the request safely.
-    The exit code is 1 after a refusal, and if payment.Reconcile leaves differences.
+    A missing `request_id` is generated and printed, so that you can retry the request safely.
+    The exit code is 1 after a refusal, and if payment.Reconcile cannot fix all differences.
     """
     if method is None:
         rows = [(name, _describe(each.input_type)) for name, each in _METHODS.items()]
@@ -135,7 +135,7 @@ def connected(participant: str, endpoint: str, what: str, request_id: str = "") 
     try:
         keys = load_keys(OPERATOR)
     except Invalid as error:
-        raise Failure(what, f"the operator's keys cannot be read: {error.why}", USE_KEYS) from None
+        raise Failure(what, f"the operator's keys cannot be read: {error}", USE_KEYS) from None
     with grpc.insecure_channel(endpoint) as channel:
         try:
             yield with_key(channel, keys, participant, _SEED_TIMEOUT_S)

@@ -25,7 +25,7 @@ OPEN_WARNING = (
     type=click.Path(file_okay=False, path_type=Path),
     default=FOLDER,
     show_default=True,
-    help="Gets a subfolder for each service.",
+    help="Output folder, with a subfolder for each service.",
 )
 @click.option(
     "--require-tokens",
@@ -34,9 +34,9 @@ OPEN_WARNING = (
     " admin, in the subfolder `admin`. From then on, all callers need a token.",
 )
 def credentials(coordinator: str, folder: Path, require_tokens: bool) -> None:
-    """Give each service a token with its least scopes, and keys for its calls to other services.
+    """Give each service a least-privilege token, and keys for its calls to other services.
 
-    Valid tokens and keys are kept, so the command can be repeated. If the coordinator requires
+    Valid tokens and keys are kept, so the command is idempotent. If the coordinator requires
     tokens, the command needs the administrator's socket, or a token with the scope admin.
     """
     is_required = write_credentials(coordinator, folder, require_tokens=require_tokens)

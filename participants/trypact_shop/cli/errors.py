@@ -44,7 +44,7 @@ _REFUSALS = {
     "coupon_minimum": "Order more of the goods that the coupon applies to, or omit it.",
     "coupon_expired": "Use another coupon; `trypact shop call coupon.ListCoupons` lists them.",
     "unknown_coupon": "`trypact shop call coupon.ListCoupons` lists them.",
-    "balance_short": "Let the balance pay less (--balance), or pay in more.",
+    "balance_short": "Pay less from the balance (--balance), or deposit more.",
     "no_account": "Open an account first: `trypact shop call balance.Deposit`.",
     "order_limit": "Place more than one order.",
     "buyer_blocked": "Nothing can be sold to this buyer.",
@@ -81,13 +81,13 @@ def from_rpc_error(
     if status == "ALREADY_EXISTS":
         return Failure(what, details, "Use another id for other content.", CONFLICT)
     # The response may have been lost after the request took effect.
-    repeat = f"It may have taken effect: repeat it with the request id {request_id!r}."
+    repeat = f"It may have taken effect: retry it with the request id {request_id!r}."
     if status == "UNAVAILABLE" and _is_of_the_shop(call):
         check = "Check whether the command took effect before you run it again."
         return Failure(what, details, repeat if request_id else check)
     if status in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
-        start = "Start the shop with `trypact shop up`, or name its address in the environment."
-        why = f"{participant} does not answer at {endpoint}"
+        start = "Start the shop with `trypact shop up`, or set its address in the environment."
+        why = f"{participant} does not respond at {endpoint}"
         return Failure(what, why, f"{repeat} {start}" if request_id else start)
     return Failure(what, f"{status}: {details}", f"See the log of {participant}.")
 

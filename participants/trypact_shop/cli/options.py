@@ -35,7 +35,7 @@ output = click.option(
     default="table",
     show_default=True,
     callback=lambda ctx, param, value: value == "json",
-    help="How to show the answer.",
+    help="Output format.",
 )
 repeatable = click.option(
     "--request-id",

@@ -34,17 +34,17 @@ def item(text: str) -> tuple[int, int]:
     "coupon_ids",
     type=NUMBER,
     multiple=True,
-    help="Coupon to use; repeat it for one of each shop and one for all shops.",
+    help="Coupon to use. Repeatable: one for each shop, and one for all shops.",
 )
 @click.option(
     "--balance", type=amount, help="Yuan from the balance, such as 8.00. [default the rest]"
 )
 @click.option("--coins", type=NUMBER, default=0, help="Coins to pay with, 0.01 yuan each.")
-@click.option("--extra", default="", help="Text that the order type needs.")
+@click.option("--extra", default="", help="Extra text that the order type requires.")
 @click.option("--note", default="", help="Note to the sellers.")
 @click.option("--ship-to", nargs=3, metavar="NAME PHONE ADDRESS", help="Recipient of the parcels.")
 @repeatable
-@click.option("--interactive", is_flag=True, help="One Try after the other.")
+@click.option("--interactive", is_flag=True, help="Run the Tries one at a time.")
 @output
 def place(
     items: tuple[tuple[int, int], ...],

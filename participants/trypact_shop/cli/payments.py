@@ -23,7 +23,7 @@ _PAUSE_S = 0.1
     type=click.Choice([fault.value for fault in CallbackFault]),
     default=CallbackFault.NONE.value,
     show_default=True,
-    help="Fault in the gateway's callback.",
+    help="Fault to inject into the gateway's callback.",
 )
 @click.option(
     "--gateway",

@@ -69,7 +69,7 @@ _PER_PROCESS = {
     envvar=GATEWAY_LISTEN_VARIABLE,
     default=GATEWAY,
     show_default=True,
-    help="Address for the sandbox of the payment gateway.",
+    help="Address for the payment gateway sandbox.",
 )
 @click.option(
     "--payment-http",
@@ -89,7 +89,7 @@ _PER_PROCESS = {
     "--events",
     envvar=EVENTS_VARIABLE,
     default="",
-    help="URL of a message broker for the events of orders: redis://..., nats://..., amqp://...,"
+    help="URL of a message broker for order events: redis://..., nats://..., amqp://...,"
     " kafka://... or rocketmq://... By default the Redis server of `checkout`.",
 )
 @databases_option
@@ -155,7 +155,7 @@ def _settings() -> dict[str, str]:
     """Return the shop's variables of the environment, for all processes. Raises Failure."""
     for name, advice in _PER_PROCESS.items():
         if os.environ.get(name):
-            cause = f"{name} is set, but each process needs another value"
+            cause = f"{name} is set, but each process needs a different value"
             raise Failure("the shop did not start", cause, f"Unset it. {advice}")
     # TRYPACT_TOKEN is not passed on, because it may be the token of an administrator.
     shared = ("TRYPACT_SHOP_", "TRYPACT_CA")
@@ -285,7 +285,7 @@ def _require_coordinator(coordinator: str) -> None:
             raise Failure(
                 "the shop did not start",
                 str(error),
-                "Start a coordinator with `trypact dev`, or name its address with --coordinator.",
+                "Start a coordinator with `trypact dev`, or pass its address with --coordinator.",
             ) from None
 
 

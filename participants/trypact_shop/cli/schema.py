@@ -27,7 +27,7 @@ _DIALECTS = {
     type=click.Choice(list(_DIALECTS)),
     default="postgresql",
     show_default=True,
-    help="The dialect of the statements.",
+    help="The SQL dialect.",
 )
 @click.option(
     "--shards",
@@ -35,7 +35,7 @@ _DIALECTS = {
     help="The number of shards of the order tables; by default TRYPACT_SHOP_SHARDS, or 2.",
 )
 def schema(service: str, database: str, shards: int | None) -> None:
-    """Print the statements that create the tables of a service, for the import by hand."""
+    """Print the statements that create the tables of a service, to run them manually."""
     import os
     from importlib import import_module
     from typing import Any

@@ -16,5 +16,5 @@ def cents(field: str, amount: object) -> int:
     """Read an amount in yuan. Raises Invalid."""
     found = _YUAN.fullmatch(amount) if isinstance(amount, str) else None
     if found is None:
-        raise Invalid(field, f"{amount!r} is not an amount", "12 or 12.50")
+        raise Invalid(field, f"must be an amount such as 12 or 12.50, got {amount!r}")
     return int(found[1]) * 100 + int((found[2] or "").ljust(2, "0"))

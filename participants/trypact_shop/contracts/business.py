@@ -62,11 +62,17 @@ class Business:
             action = getattr(self, field)
             is_required = field == "deliver" and self.delivery is Delivery.DIRECT
             if (action or is_required) and not _ACTION.fullmatch(action):
-                raise Invalid(field, repr(action), "PARTICIPANT.ACTION, such as member.extend")
+                raise Invalid(
+                    field, f"must be PARTICIPANT.ACTION, such as member.extend, got {action!r}"
+                )
         if bool(self.reserve) != bool(self.release):
-            raise Invalid("release", repr(self.release), "an action exactly if `reserve` is one")
+            raise Invalid(
+                "release", f"must be set if and only if reserve is set, got {self.release!r}"
+            )
         if self.is_final and self.take_back:
-            raise Invalid("take_back", repr(self.take_back), "empty, because the delivery is final")
+            raise Invalid(
+                "take_back", f"must be empty if the delivery is final, got {self.take_back!r}"
+            )
 
     def check_actions(self, registered: Mapping[str, Collection[Kind]]) -> None:
         """Raise PreconditionFailed unless `Client.actions` has the action of each step."""
@@ -131,7 +137,7 @@ class GoodsRequest(Checked):
 
     def _check(self) -> None:
         # Empty for an order that does not exist yet; its own action refuses first.
-        checks.whole("lines (how many)", len(self.lines), 0, checks.LINES_MAX)
+        checks.whole("number of lines", len(self.lines), 0, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
 
 

@@ -18,7 +18,7 @@ class ClearCartRequest(Checked):
     lines: list[Line]
 
     def _check(self) -> None:
-        checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
+        checks.whole("number of lines", len(self.lines), 1, checks.LINES_MAX)
 
 
 # For messages.

@@ -22,7 +22,7 @@ import grpc
 TRY_AGAIN = "A part of the shop is not available at the moment. Try again in a minute"
 # The wording shares the 8 KiB of gRPC's metadata with the message and the other details.
 _FOR_USER_BYTES_MAX = 512
-_WHY_BYTES_MAX = 1024
+_PROBLEM_BYTES_MAX = 1024
 # The fields that have another name on the web pages.
 _LABELS = {"express_company": "carrier", "mobile": "phone number"}
 
@@ -51,28 +51,29 @@ class ShopError(Exception):
         self.for_user = _shorten(for_user or message, _FOR_USER_BYTES_MAX)
 
     @classmethod
-    def in_status(cls, subject: str, number: int, status: str, allowed: str) -> Self:
+    def in_status(cls, subject: str, number: int, status: str, fix: str) -> Self:
         """Return the error for a step that the status of an order or a return does not allow."""
         has = f"the {subject} has the status “{status.lower().replace('_', ' ')}”"
         return cls(
-            f"{subject} {number} is {status}; allowed: {allowed}",
+            f"{subject} {number} is {status}; {fix}",
             for_user=f"This step is not possible, because {has}",
         )
 
 
 class Invalid(ShopError, ValueError):
-    """A field of a request is not valid."""
+    """A field of a request is not valid.
+
+    The message is the field's name followed by `problem`, such as "must be at least 1, got 0".
+    """
 
     status = grpc.StatusCode.INVALID_ARGUMENT
     reason = "INVALID_ARGUMENT"
 
-    def __init__(self, field: str, why: str, allowed: str, *, for_user: str = "") -> None:
+    def __init__(self, field: str, problem: str, *, for_user: str = "") -> None:
         self.field = field
         # It can quote the value, and has to fit into gRPC's metadata.
-        self.why = _shorten(why, _WHY_BYTES_MAX)
-        self.allowed = allowed
-        problem = f"{self.why}; allowed: {allowed}"
-        super().__init__(f"{field}: {problem}", for_user=for_user or f"{label(field)}: {problem}")
+        problem = _shorten(problem, _PROBLEM_BYTES_MAX)
+        super().__init__(f"{field} {problem}", for_user=for_user or f"{label(field)} {problem}")
 
 
 class NotFound(ShopError):
@@ -90,7 +91,7 @@ class Conflict(ShopError):
 
 
 class PreconditionFailed(ShopError):
-    """The request does not fit the current state; repeating it does not help."""
+    """The request does not fit the current state; a retry does not help."""
 
     status = grpc.StatusCode.FAILED_PRECONDITION
     reason = "FAILED_PRECONDITION"

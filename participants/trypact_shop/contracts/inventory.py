@@ -45,7 +45,7 @@ class ReserveRequest(Checked):
     paid: bool = False
 
     def _check(self) -> None:
-        checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
+        checks.whole("number of lines", len(self.lines), 1, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
 
 
@@ -66,7 +66,7 @@ class TakeBackRequest(Checked):
     shipped: list[Place] = field(default_factory=list)
 
     def _check(self) -> None:
-        checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
+        checks.whole("number of lines", len(self.lines), 1, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
 
 

@@ -166,11 +166,12 @@ class CreateRequest(Checked):
     pay_within_s: float = 0
 
     def _check(self) -> None:
-        checks.whole("items (how many)", len(self.items), 1, checks.LINES_MAX)
+        checks.whole("number of items", len(self.items), 1, checks.LINES_MAX)
         checks.distinct("items.sku_id", [item.sku_id for item in self.items])
         if len({coupon.shop_id for coupon in self.coupons}) < len(self.coupons):
-            allowed = "one coupon of each shop and one for all shops"
-            raise Invalid("coupons", "they cannot be combined", allowed)
+            raise Invalid(
+                "coupons", "cannot be combined; use at most one for each shop and one for all shops"
+            )
         checks.distinct("shipping.shop_id", [fee.shop_id for fee in self.shipping])
         checks.order_total(
             sum(item.line_price_cents for item in self.items),
@@ -179,20 +180,23 @@ class CreateRequest(Checked):
         shop_ids = {item.shop_id for item in self.items}
         for fee in self.shipping:
             if fee.shop_id not in shop_ids:
-                raise Invalid("shipping.shop_id", f"{fee.shop_id} sells no item", "shops of items")
+                raise Invalid(
+                    "shipping.shop_id",
+                    f"must be a shop that sells one of the items, got {fee.shop_id}",
+                )
         discounts = {coupon.shop_id: coupon.discount_cents for coupon in self.coupons}
         for limited, price in apply_coupons(self.items, self.coupons):
             if discounts[limited.shop_id] > price:
                 raise Invalid(
                     "coupons.discount_cents",
-                    f"{discounts[limited.shop_id]} is more than the price of the discounted goods",
-                    f"at most {price}",
+                    f"must be at most {price}, the price of the discounted goods, "
+                    f"got {discounts[limited.shop_id]}",
                 )
         if self.pay_amount_cents < 0:
             raise Invalid(
                 "money_paid_cents",
-                f"coins and balance are {yuan(-self.pay_amount_cents)} yuan more than the price",
-                "at most the price with shipping, less the coupons and the coins",
+                f"and coins together exceed the price by {yuan(-self.pay_amount_cents)} yuan; "
+                "use at most the price with shipping, less the coupons",
             )
 
     @property
@@ -333,11 +337,14 @@ class RefundRequest(Checked):
     actor: str = ""
 
     def _check(self) -> None:
-        checks.whole("items (how many)", len(self.items), 1, checks.LINES_MAX)
+        checks.whole("number of items", len(self.items), 1, checks.LINES_MAX)
         checks.distinct("items.order_id", [item.order_id for item in self.items])
         checks.whole("taken_back", self.taken_back, 0, self.quantity)
         if self.cents != self.coins + self.money_cents + self.pay_amount_cents:
-            raise Invalid("items.cents", f"they add up to {self.cents}", "the sum of all parts")
+            raise Invalid(
+                "items.cents",
+                f"must add up to coins + money_cents + pay_amount_cents, got {self.cents}",
+            )
 
     @property
     def cents(self) -> int:

@@ -49,7 +49,9 @@ class RecordSettlementRequest(Checked):
             checks.whole(name, getattr(self, name), -checks.CENTS_MAX, checks.CENTS_MAX)
         total = self.buyer_cents + self.seller_cents + self.platform_cents
         if total:
-            raise Invalid("buyer_cents", f"the amounts add up to {total}", "a sum of 0")
+            raise Invalid(
+                "buyer_cents", f"must add up to 0 with seller_cents and platform_cents, got {total}"
+            )
 
 
 # For saga steps.

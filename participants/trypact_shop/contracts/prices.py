@@ -148,7 +148,7 @@ class Refundable:
         """
         line = self.lines[line_id]
         if not 0 < pieces <= line.quantity:
-            raise ValueError(f"pieces: {pieces} is out of range; allowed: 1 to {line.quantity}")
+            raise ValueError(f"pieces must be between 1 and {line.quantity}, got {pieces}")
         amount = line.cents_of(pieces)
         self.lines[line_id] = RefundableLine(
             line.shop_id, line.quantity - pieces, line.cents - amount

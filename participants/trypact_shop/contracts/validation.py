@@ -33,15 +33,14 @@ def whole(field: str, value: Any, least: int, most: int) -> None:
     is_whole = isinstance(value, int) and not isinstance(value, bool)
     if is_whole and least <= value <= most:
         return
-    allowed = f"a whole number from {least} to {most}"
     if is_whole:
-        raise _out_of_range(field, str(value), allowed)
-    raise Invalid(field, f"{value!r} is not a whole number", allowed)
+        raise _out_of_range(field, str(value), f"{least} and {most}")
+    raise Invalid(field, f"must be a whole number from {least} to {most}, got {value!r}")
 
 
-def _out_of_range(field: str, value: str, allowed: str) -> Invalid:
-    why = f"{value} is out of range"
-    return Invalid(field, why, allowed, for_user=f"{why}. Enter {allowed}")
+def _out_of_range(field: str, value: str, bounds: str) -> Invalid:
+    for_user = f"{value} is out of range. Enter a value between {bounds}"
+    return Invalid(field, f"must be between {bounds}, got {value}", for_user=for_user)
 
 
 def identity(field: str, value: object) -> None:
@@ -52,8 +51,7 @@ def identity(field: str, value: object) -> None:
 def cents(field: str, value: int, least: int = 1, most: int = CENTS_MAX) -> None:
     """Raise Invalid unless the value is an amount of money in cents. The reason is in yuan."""
     if not least <= value <= most:
-        allowed = f"{yuan(least)} to {yuan(most)} yuan"
-        raise _out_of_range(field, f"{yuan(value)} yuan", allowed)
+        raise _out_of_range(field, f"{yuan(value)} yuan", f"{yuan(least)} and {yuan(most)} yuan")
 
 
 def order_total(goods_cents: int, shipping_cents: int) -> None:
@@ -68,14 +66,14 @@ def quantity(field: str, value: object) -> None:
 
 def text(field: str, value: object, least: int = 1, most: int = TEXT_CHARACTERS_MAX) -> None:
     """Raise Invalid unless the value is a text of `least` to `most` characters."""
-    allowed = f"a text of {least} to {most} characters"
     if not isinstance(value, str):
-        raise Invalid(field, f"{value!r} is not a text", allowed)
+        raise Invalid(field, f"must be a string of {least} to {most} characters, got {value!r}")
     if not least <= len(value) <= most:
+        problem = f"must be {least} to {most} characters long, got {len(value)}"
         for_user = "" if value else f"Enter the {label(field)}"
-        raise Invalid(field, f"{len(value)} characters", allowed, for_user=for_user)
+        raise Invalid(field, problem, for_user=for_user)
     if "\0" in value:
-        raise Invalid(field, "contains a NUL character", allowed)
+        raise Invalid(field, "must not contain a NUL character")
 
 
 def one_of(kind: type[EnumT], field: str, number: int) -> EnumT:
@@ -83,7 +81,8 @@ def one_of(kind: type[EnumT], field: str, number: int) -> EnumT:
     try:
         return kind(number)
     except ValueError:
-        raise Invalid(field, str(number), ", ".join(each.name for each in kind)) from None
+        names = ", ".join(each.name for each in kind)
+        raise Invalid(field, f"must be one of {names}, got {number}") from None
 
 
 def distinct(field: str, values: Sequence[int]) -> None:
@@ -91,7 +90,7 @@ def distinct(field: str, values: Sequence[int]) -> None:
     seen: set[int] = set()
     for value in values:
         if value in seen:
-            raise Invalid(field, f"{value} is named twice", "each id once")
+            raise Invalid(field, f"must not contain duplicates, got {value} twice")
         seen.add(value)
 
 
@@ -99,7 +98,7 @@ def request_id(value: str) -> None:
     """Raise Invalid unless the value can be the idempotency key of a request."""
     text("request_id", value, most=REQUEST_ID_CHARACTERS_MAX)
     if not (value.isascii() and value.isprintable()) or value.isspace():
-        raise Invalid("request_id", repr(value), "visible ASCII characters")
+        raise Invalid("request_id", f"must consist of visible ASCII characters, got {value!r}")
 
 
 # Types for the fields of a `Checked` dataclass.

@@ -75,7 +75,7 @@ class Contents(Checked):
     lines: list[Line]
 
     def _check(self) -> None:
-        checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
+        checks.whole("number of lines", len(self.lines), 1, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
 
     @property

@@ -80,11 +80,15 @@ def check_message(
     timestamp, nonce = headers.get("Wechatpay-Timestamp", ""), headers.get("Wechatpay-Nonce", "")
     signature = headers.get("Wechatpay-Signature", "")
     if not is_signed(signed_content(timestamp, nonce, body), signature, gateway):
-        allowed = "RSA with SHA-256 by the gateway's key"
-        raise Invalid("Wechatpay-Signature", "the signature is not valid", allowed)
+        raise Invalid(
+            "Wechatpay-Signature",
+            "is not a valid signature; sign with RSA, SHA-256 and the gateway's key",
+        )
     if abs(now - int(timestamp)) > MAX_AGE_S:
-        allowed = f"less than {MAX_AGE_S} s from the time of this machine"
-        raise Invalid("Wechatpay-Timestamp", timestamp, allowed)
+        raise Invalid(
+            "Wechatpay-Timestamp",
+            f"must be within {MAX_AGE_S} s of this machine's clock, got {timestamp}",
+        )
 
 
 def encrypt(content: Mapping[str, Any], secret: bytes) -> dict[str, str]:
@@ -110,5 +114,8 @@ def decrypt(resource: Mapping[str, Any], secret: bytes) -> dict[str, Any]:
         )
         return dict(json.loads(content))
     except (InvalidTag, KeyError, TypeError, ValueError, binascii.Error) as error:
-        why = f"it cannot be decrypted: {type(error).__name__}"
-        raise Invalid("resource", why, f"{_ALGORITHM} with the merchant's API key") from None
+        raise Invalid(
+            "resource",
+            f"cannot be decrypted ({type(error).__name__}); "
+            f"encrypt it with {_ALGORITHM} and the merchant's API key",
+        ) from None

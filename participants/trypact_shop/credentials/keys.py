@@ -44,9 +44,12 @@ def load_keys(name: str, folder: Path | None = None) -> Keys:
     try:
         return msgspec.json.decode(path.read_bytes(), type=Keys)
     except (OSError, msgspec.DecodeError) as error:
-        allowed = "the folder that `trypact shop up` or `trypact shop credentials` has written"
         why = error.strerror if isinstance(error, OSError) else error
-        raise Invalid(FOLDER_VARIABLE, f"{path}: {why}", allowed) from None
+        raise Invalid(
+            FOLDER_VARIABLE,
+            "must be the folder that `trypact shop up` or `trypact shop credentials` has written; "
+            f"cannot read {path}: {why}",
+        ) from None
 
 
 def write_keys(folder: Path) -> None:

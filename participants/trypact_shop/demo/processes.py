@@ -113,7 +113,7 @@ class Child:
     def describe_exit(self) -> str:
         """Return how the process ended, such as "was killed by signal 9"."""
         code = self.returncode or 0
-        return f"was killed by signal {-code}" if code < 0 else f"ended with {code}"
+        return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
     def wait_killed(self, timeout: float) -> None:
         """Wait until SIGKILL has ended it. Raises ChildFailed if it ends in another way."""
@@ -126,7 +126,9 @@ class Child:
                 f"{self.name} should have been killed by now; see {self.log}"
             ) from None
         if code != -signal.SIGKILL:
-            raise ChildFailed(f"{self.name} ended with {code}, not by SIGKILL; see {self.log}")
+            raise ChildFailed(
+                f"{self.name} exited with code {code}, not by SIGKILL; see {self.log}"
+            )
 
     def restart_command(self, environment: Mapping[str, str]) -> str:
         """Return the shell command that restarts it, without passwords."""

@@ -46,19 +46,19 @@ logger = logging.getLogger("trypact_shop")
 @click.option(
     "--advertise",
     envvar="TRYPACT_SHOP_ADVERTISE",
-    help="Where the coordinator reaches it, if that is not --listen: dns:///inventory:7000.",
+    help="Address that the coordinator calls, if it differs from --listen: dns:///inventory:7000.",
 )
 @click.option(
     "--database",
     envvar=DATABASE_VARIABLE,
-    help="URL of its own database; of Redis for checkout. By default an embedded one in --data.",
+    help="URL of its database (Redis for checkout). By default an embedded one in --data.",
 )
 @data_option
 @coordinator_option
 @click.option(
     "--instance",
     envvar="TRYPACT_SHOP_INSTANCE",
-    help="Names this process among those of a participant. By default NAME-1.",
+    help="Instance name, unique within the participant. By default NAME-1.",
 )
 def serve(names: Sequence[str], **options: Any) -> None:
     """Run the participants NAMES of the shop in one process.

@@ -52,14 +52,14 @@ class FastClock:
     type=click.FloatRange(min=1),
     default=120,
     show_default=True,
-    help="Divides the delays of callbacks: the first repetition comes after 240 s / SPEED.",
+    help="Speeds up callback retries: the first retry comes after 240 s / SPEED.",
 )
 @click.option(
     "--user",
     "users",
     envvar="TRYPACT_SHOP_SANDBOX_USERS",
     multiple=True,
-    help="NAME:PASSWORD of the user operator, sms or express. Without any user, each client can pay"
+    help="NAME:PASSWORD of the user operator, sms or express. Without any user, any client can pay"
     " and read the text messages.",
 )
 def gateway(listen: str, keys: Path, data: Path, speed: float, users: Sequence[str]) -> None:

@@ -77,7 +77,7 @@ class Alipay(Api):
             parameters |= {name: str(value) for name, value in (await request.form()).items()}
         content = signing.request_content(parameters)
         if not signing.is_signed(content, parameters.get("sign", ""), self._merchant):
-            raise Invalid("sign", "the signature is not valid", "RSA2 by the merchant's key")
+            raise Invalid("sign", "is not a valid signature; sign with RSA2 and the merchant's key")
         method = parameters.get("method", "")
         business = _object("biz_content", parameters.get("biz_content", ""))
         if method == "alipay.trade.page.pay":
@@ -104,7 +104,7 @@ class Alipay(Api):
             "alipay.trade.refund": self._refund,
         }
         if method not in methods:
-            raise Invalid("method", repr(method), ", ".join(methods))
+            raise Invalid("method", f"must be one of {', '.join(methods)}, got {method!r}")
         trade = self._trades.find(self.name, content.get("out_trade_no"), self._now())
         return _failure(_NO_TRADE) if trade is None else methods[method](trade, content)
 
@@ -157,14 +157,17 @@ def _object(field: str, text: str) -> dict[str, Any]:
     except ValueError:
         found = None
     if not isinstance(found, dict):
-        raise Invalid(field, repr(text[:100]), "a JSON object")
+        raise Invalid(field, f"must be a JSON object, got {text[:100]!r}")
     return found
 
 
 def _seconds(timeout_express: str) -> float:
     number, unit = timeout_express[:-1], timeout_express[-1:]
     if not (number.isascii() and number.isdigit() and unit in _MINUTES and len(number) < 6):
-        raise Invalid("timeout_express", repr(timeout_express), "minutes, hours or days, as 30m")
+        raise Invalid(
+            "timeout_express",
+            f"must be in minutes, hours or days, such as 30m, got {timeout_express!r}",
+        )
     return int(number) * _MINUTES[unit] * 60.0
 
 

@@ -118,7 +118,7 @@ class Gateway:
         providers = _choice(ResponseFault, "providers", form.get("providers", "none"))
         trades = form.get("trades", "always")
         if trades not in ("always", "paid"):
-            raise Invalid("trades", repr(trades), "always, paid")
+            raise Invalid("trades", f"must be always or paid, got {trades!r}")
         self.responses.fault = fault
         self.providers.responses.fault = providers
         self.trades.exist_only_when_paid = trades == "paid"
@@ -133,4 +133,4 @@ def _choice(kind: type[ChoiceT], field: str, value: object) -> ChoiceT:
     try:
         return kind(str(value))
     except ValueError:
-        raise Invalid(field, repr(value), ", ".join(kind)) from None
+        raise Invalid(field, f"must be one of {', '.join(kind)}, got {value!r}") from None

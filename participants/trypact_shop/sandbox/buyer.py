@@ -23,7 +23,7 @@ def pay(url: str, callback: str = "none") -> None:
             _check(browser.post(opened.url, data={"callback": callback}))
         except httpx.HTTPError as error:
             address = httpx.URL(url).netloc.decode()
-            raise NotAnswering(f"the gateway does not answer at {address}: {error}") from None
+            raise NotAnswering(f"the gateway does not respond at {address}: {error}") from None
 
 
 def _check(response: httpx.Response) -> None:

@@ -72,7 +72,7 @@ async def _read(request: Request, kind: type[RequestT]) -> RequestT:
     try:
         return msgspec.json.decode(await request.body(), type=kind)
     except (msgspec.DecodeError, UnicodeError) as error:
-        raise Invalid("body", str(error), f"a {kind.__name__} in JSON") from None
+        raise Invalid("body", f"must be a {kind.__name__} in JSON: {error}") from None
 
 
 def _json(body: msgspec.Struct) -> Response:

@@ -93,9 +93,9 @@ class Trades:
         """
         number = trade.out_trade_no
         if not number.replace("_", "a").isalnum() or not number.isascii():
-            raise Invalid("out_trade_no", repr(number), "letters, digits and _")
+            raise Invalid("out_trade_no", f"must consist of letters, digits and _, got {number!r}")
         if trade.total_cents < 1:
-            raise Invalid("total_amount", yuan(trade.total_cents), "at least 0.01")
+            raise Invalid("total_amount", f"must be at least 0.01, got {yuan(trade.total_cents)}")
         known = self._all.setdefault(number, trade)
         if (known.gateway, known.total_cents) != (trade.gateway, trade.total_cents):
             amount = yuan(known.total_cents)
@@ -132,8 +132,10 @@ class Trades:
         if trade.status != Status.OPEN:
             raise Conflict(f"trade {out_trade_no} is {trade.status}")
         if not discount_cents < trade.total_cents:
-            allowed = f"less than {yuan(trade.total_cents)}"
-            raise Invalid("discount", yuan(discount_cents), allowed)
+            raise Invalid(
+                "discount",
+                f"must be less than {yuan(trade.total_cents)}, got {yuan(discount_cents)}",
+            )
         trade.status, trade.paid_at, trade.discount_cents = Status.PAID, now, discount_cents
         trade.total_cents += excess_cents
         self._save(trade)

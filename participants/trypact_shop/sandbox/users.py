@@ -32,8 +32,11 @@ class Users:
         for entry in entries:
             name, _, password = entry.partition(":")
             if name not in _NAMES or not password:
-                allowed = f"NAME:PASSWORD with the names {', '.join(_NAMES)}"
-                raise Invalid("user", "an entry has an unknown name or no password", allowed)
+                raise Invalid(
+                    "user",
+                    f"must be NAME:PASSWORD with one of the names {', '.join(_NAMES)}, "
+                    "but an entry has an unknown name or no password",
+                )
             self._headers[name] = b"Basic " + base64.b64encode(entry.encode())
 
     def only(self, name: str, endpoint: Endpoint) -> Endpoint:

@@ -179,7 +179,7 @@ def _cents(content: Mapping[str, Any], name: str) -> int:
     amount = content.get("amount")
     value = amount.get(name) if isinstance(amount, dict) else None
     if type(value) is not int:
-        raise Invalid(f"amount.{name}", repr(value), "whole cents")
+        raise Invalid(f"amount.{name}", f"must be a number of whole cents, got {value!r}")
     return value
 
 

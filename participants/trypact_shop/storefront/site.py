@@ -174,7 +174,7 @@ class Site:
                 return await show(visit)
             visit.form = await request.form(max_fields=FIELDS_MAX, max_part_size=FIELD_BYTES_MAX)
             if not hmac.compare_digest(visit.text(TOKEN_FIELD).encode(), _token(request).encode()):
-                expired = "The form has expired. Go back, load the page again and repeat it."
+                expired = "The form has expired. Go back, reload the page and try again."
                 return await self.show_error(request, 403, expired)
             try:
                 return await act(visit)

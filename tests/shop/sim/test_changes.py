@@ -112,7 +112,10 @@ async def test_return_of_a_refused_parcel_cannot_keep_the_goods(market: Market) 
         reason=return_pb2.RETURN_REASON_REFUSED,
         keeps_goods=True,
     )
-    with pytest.raises(AioRpcError, match="keeps_goods: the carrier returns a refused parcel"):
+    with pytest.raises(
+        AioRpcError,
+        match="keeps_goods needs another reason, because the carrier returns a refused parcel",
+    ):
         await purchase.returns.ApplyForReturn(request)
     assert await market.settle() == ["COMPLETED"]
 

@@ -50,7 +50,7 @@ async def test_order_is_rejected_when_an_amount_is_out_of_range(market: Market) 
     ):
         for cents in (-1, CENTS_MAX + 1):
             overwrite(market, service, column, cents)
-            with pytest.raises(AioRpcError, match="is out of range"):
+            with pytest.raises(AioRpcError, match="must be between"):
                 await market.buy(coupon_ids=[101])
         overwrite(market, service, column, 500)
 

@@ -73,7 +73,9 @@ async def test_total_of_a_new_order_is_limited(market: Market) -> None:
     await add_goods(market, 5_000, "gold", TOTAL_CENTS_MAX // 2)
     await add_goods(market, 5_001, "tin", 1)
     await market.buy(sku_id=5_000)
-    with pytest.raises(AioRpcError, match=r"total_cents: 100000000\.01 yuan"):
+    with pytest.raises(
+        AioRpcError, match=r"total_cents must be between .*, got 100000000\.01 yuan"
+    ):
         await market.buy(sku_id=5_000, lines=[{"sku_id": 5_001, "quantity": 1}])
 
 
@@ -85,7 +87,9 @@ async def test_total_of_a_repriced_order_is_limited(market: Market) -> None:
     )
     await purchase.orders.RepriceOrder(request)
     request.ship_expense_cents += 1
-    with pytest.raises(AioRpcError, match=r"total_cents: 100000000\.01 yuan"):
+    with pytest.raises(
+        AioRpcError, match=r"total_cents must be between .*, got 100000000\.01 yuan"
+    ):
         await purchase.orders.RepriceOrder(request)
     await pay(purchase)
     await after(1, ship, purchase)
@@ -94,13 +98,13 @@ async def test_total_of_a_repriced_order_is_limited(market: Market) -> None:
 
 async def test_redemption_rejects_a_malformed_code(market: Market) -> None:
     request = order_pb2.RedeemCodeRequest(code="9" * 30 + "-A")
-    with pytest.raises(AioRpcError, match="is no code"):
+    with pytest.raises(AioRpcError, match="code is not valid"):
         await market.stub(OrderServiceStub, "order").RedeemCode(request)
 
 
 async def test_error_shortens_a_long_malformed_value(market: Market) -> None:
     request = order_pb2.ListOrdersRequest(page_token="x" * 20_000)
-    with pytest.raises(AioRpcError, match="x…; allowed"):
+    with pytest.raises(AioRpcError, match=r"page_token must be .*x…"):
         await market.stub(OrderServiceStub, "order").ListOrders(request)
 
 

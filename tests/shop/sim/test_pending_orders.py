@@ -25,7 +25,7 @@ async def submit_in_outage(market: Market, **fields: Any) -> Purchase:
     request.lines.add(sku_id=1002, quantity=1)
     purchase = Purchase(market, random.Random(1), request)
     market.purchases.append(purchase)
-    with pytest.raises(AioRpcError, match="repeat the request"):
+    with pytest.raises(AioRpcError, match="retry the request"):
         await purchase.orders.SubmitOrder(request)
     listed = await purchase.orders.ListOrders(order_pb2.ListOrdersRequest())
     purchase.answers.append(listed.orders[0])

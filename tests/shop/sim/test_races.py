@@ -219,7 +219,7 @@ async def test_order_is_paid_only_after_its_creation(market: Market) -> None:
     orders = market.stub(OrderServiceStub, "order")
     (order,) = (await orders.ListOrders(order_pb2.ListOrdersRequest())).orders
     opening = payment_pb2.OpenPaymentRequest(order_id=order.order_id)
-    with pytest.raises(AioRpcError, match="is PENDING; allowed: CREATED"):
+    with pytest.raises(AioRpcError, match="is PENDING; it must be CREATED"):
         await market.stub(PaymentServiceStub, "payment").OpenPayment(opening)
 
     await pay(await buying)

@@ -49,7 +49,11 @@ def changed(
 def check_space(items: list[CartItem], sku_id: int) -> None:
     """Raise Invalid if a cart is full and does not contain the sku."""
     if len(items) >= checks.LINES_MAX and all(item.sku_id != sku_id for item in items):
-        raise Invalid("item", "the cart is full", f"at most {checks.LINES_MAX} different items")
+        raise Invalid(
+            "item",
+            "cannot be added, because the cart is full; "
+            f"it holds at most {checks.LINES_MAX} different items",
+        )
 
 
 def without(items: list[CartItem], ordered: Mapping[int, int]) -> dict[int, int]:

@@ -36,7 +36,7 @@ async def check_stock(engine: Engine, release: Release, check_after_s: int) -> N
     while True:
         await asyncio.sleep(min(INTERVAL_S, check_after_s))
         locked_before = datetime.fromtimestamp(now_us() / 1e6 - check_after_s, UTC)
-        with logging_errors("the check of the stock"):
+        with logging_errors("the stock check"):
             await release_cancelled(engine, release, locked_before)
 
 

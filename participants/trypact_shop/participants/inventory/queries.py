@@ -85,7 +85,10 @@ class InventoryService(SqlServicer, inventory_pb2_grpc.InventoryServiceServicer)
             callers.current().check_shop(shop_id, f"sku {new.sku_id}")
             if shop_id != new.shop_id:
                 # Open orders are split into parcels by the shops of their skus.
-                raise Invalid("goods.shop_id", "a sku cannot move to another shop", str(shop_id))
+                raise Invalid(
+                    "goods.shop_id",
+                    f"must stay {shop_id}, because a sku cannot move to another shop",
+                )
             del values["sku_id"]
             connection.execute(update(goods).where(goods.c.sku_id == new.sku_id).values(values))
             _add(connection, new.sku_id, request.warehouse_id, request.quantity)

@@ -46,7 +46,11 @@ def register(
     A `user_id` of 0 assigns a new id. Raises Invalid, and Conflict if the name or the id is taken.
     """
     if (role is Role.SELLER) != bool(shop_ids):
-        raise Invalid("shop_ids", f"{len(shop_ids)} shops", "the shops of a seller, else none")
+        raise Invalid(
+            "shop_ids",
+            "must list the shops of a seller, and be empty for other roles, "
+            f"got {len(shop_ids)} shops",
+        )
     for shop_id in shop_ids:
         checks.identity("shop_ids", shop_id)
     checks.text("name", name, most=NAME_CHARACTERS_MAX)

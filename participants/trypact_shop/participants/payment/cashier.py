@@ -60,8 +60,8 @@ class Cashier:
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.NOT_FOUND:
                 raise NotFound(error.details() or f"there is no order {order_id}") from None
-            raise NotAnswering(f"order does not answer: {error.details()}") from None
+            raise NotAnswering(f"order does not respond: {error.details()}") from None
         if order.status != order_pb2.ORDER_STATUS_CREATED:
             status = order_pb2.OrderStatus.Name(order.status).removeprefix("ORDER_STATUS_")
-            raise PreconditionFailed.in_status("order", order_id, status, "CREATED")
+            raise PreconditionFailed.in_status("order", order_id, status, "it must be CREATED")
         return order

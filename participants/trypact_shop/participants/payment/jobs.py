@@ -162,7 +162,7 @@ async def compare_bills(engine: Engine, gateways: Gateways, now: Callable[[], fl
     """
     while True:
         await asyncio.sleep((RECONCILE_AT_S - now()) % _DAY_S or _DAY_S)
-        with logging_errors("the comparison of the bills"):
+        with logging_errors("the bill reconciliation"):
             for difference in await reconcile(engine, gateways):
                 logger.warning("the bill differs from the records: %s", difference)
 

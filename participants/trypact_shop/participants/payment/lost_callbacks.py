@@ -70,7 +70,7 @@ class TradeQueries:
         try:
             receipt = await self._gateways[gateway].query(number)
         except NotAnswering as error:
-            logger.warning("trade %s is queried again later: %s", number, error)
+            logger.warning("the query for trade %s will be retried: %s", number, error)
             return
         if receipt is not None:
             # The callback may still be in flight, because an order's page requests a query at once.

@@ -49,7 +49,7 @@ def application(
         """Answer with a form that leads the browser to the gateway, or with a QR code."""
         text = request.query_params.get("orderSn", "")
         if not (text.isascii() and text.isdigit() and len(text) < 20):
-            raise Invalid("orderSn", repr(text), "the number of an order")
+            raise Invalid("orderSn", f"must be an order number, got {text!r}")
         links.verify(int(text), request.query_params.get("token", ""))
         try:
             row, page = await cashier.open(int(text), request.query_params.get("gateway", ""))

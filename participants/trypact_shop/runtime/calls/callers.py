@@ -111,7 +111,7 @@ class Caller:
         if role is None:
             return cls(sender=sender)
         if role not in METHODS:
-            raise Forbidden(f"the role {role!r} is unknown; allowed: {', '.join(METHODS)}")
+            raise Forbidden(f"the role {role!r} is unknown; use one of {', '.join(METHODS)}")
         shops = metadata.get(_SHOPS_KEY, "").split(",")
         shop_ids = frozenset(int(each) for each in shops if each.isdecimal())
         user = metadata.get(_USER_KEY, "")

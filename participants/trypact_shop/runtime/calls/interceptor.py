@@ -74,10 +74,10 @@ def _handler(
         except ShopError as error:
             await _abort(context, error)
         except TrypactError as error:
-            await _abort(context, NotAnswering(f"{error}; repeat the request"))
+            await _abort(context, NotAnswering(f"{error}; retry the request"))
         except database_error as error:
             logger.warning("%s failed in the database: %s", name, getattr(error, "orig", error))
-            why = f"the database does not answer ({type(error).__name__})"
+            why = f"the database does not respond ({type(error).__name__})"
             await _abort(context, NotAnswering(why))
         except grpc.aio.AioRpcError as error:
             # The status of a call to another service is passed on.
@@ -110,7 +110,7 @@ async def _abort(context: Any, error: ShopError) -> None:
     status.details.add().Pack(error_details_pb2.ErrorInfo(reason=error.reason, domain=ERROR_DOMAIN))
     if isinstance(error, Invalid):
         violation = error_details_pb2.BadRequest.FieldViolation(
-            field=error.field, description=f"{error.why}; allowed: {error.allowed}"
+            field=error.field, description=str(error)
         )
         status.details.add().Pack(error_details_pb2.BadRequest(field_violations=[violation]))
     for_user = error_details_pb2.LocalizedMessage(locale="en", message=error.for_user)

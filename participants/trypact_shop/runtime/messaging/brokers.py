@@ -95,7 +95,7 @@ async def _using(url: str, use: Callable[[Broker], Awaitable[None]]) -> AsyncIte
                 if is_stopping:
                     # An error of closing a lost connection has replaced the cancellation.
                     return
-                logger.warning("the message broker is opened again after an error: %r", error)
+                logger.warning("reconnecting to the message broker after an error: %r", error)
             await asyncio.sleep(_REOPEN_DELAY_S)
 
     is_stopping, running = False, asyncio.create_task(run())
@@ -114,19 +114,17 @@ def open_broker(url: str) -> AbstractAsyncContextManager[Broker]:
     """
     scheme, _, address = url.partition(":")
     if not address.strip("/") or scheme not in _BROKERS:
-        raise Invalid(
-            "events", f"{hide_secrets(url)!r} is the URL of no supported broker", _ALLOWED
-        )
+        raise Invalid("events", f"must be {_URL_FORMS}, got {hide_secrets(url)!r}")
     if problem := url_problem(url):
-        raise Invalid("events", problem, _ALLOWED)
+        raise Invalid("events", f"{problem}; use {_URL_FORMS}")
     connect, library, extra = _BROKERS[scheme]
     if find_spec(library) is None:
         remedy = f'in a clone of trypact, run: pip install ".[{extra}]"'
-        raise Invalid("events", f"{scheme} needs {library}; {remedy}", _ALLOWED)
+        raise Invalid("events", f"has the scheme {scheme}, which needs {library}; {remedy}")
     try:
         return connect(url)
     except (InvalidRequest, ValueError) as error:
-        raise Invalid("events", str(error), _ALLOWED) from error
+        raise Invalid("events", f"is not a usable URL ({error}); use {_URL_FORMS}") from error
 
 
 def _redis(url: str) -> AbstractAsyncContextManager[Broker]:
@@ -234,7 +232,9 @@ def _rocketmq(url: str) -> AbstractAsyncContextManager[Broker]:
     parts = urlsplit(url)
     options = dict(parse_qsl(parts.query))
     if unknown := options.keys() - {"ca", "namespace"}:
-        raise Invalid("events", f"has the parameter {min(unknown)!r}", "ca and namespace")
+        raise Invalid(
+            "events", f"has the unknown parameter {min(unknown)!r}; use only ca and namespace"
+        )
     connection = RocketMqConnection(
         parts.netloc.rpartition("@")[2],
         access_key=unquote(parts.username or ""),
@@ -264,4 +264,4 @@ _BROKERS: dict[str, tuple[Callable[[str], AbstractAsyncContextManager[Broker]], 
     "kafka": (_kafka, "confluent_kafka", "kafka"),
     "rocketmq": (_rocketmq, "rocketmq", "rocketmq"),
 }
-_ALLOWED = "SCHEME://HOST:PORT with the scheme redis, nats, amqp, kafka or rocketmq"
+_URL_FORMS = "SCHEME://HOST:PORT with the scheme redis, nats, amqp, kafka or rocketmq"

@@ -57,7 +57,7 @@ MYSQL = ("mysql", "mariadb")
 LONG_BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *MYSQL)
 LONG_TEXT = Text().with_variant(mysql.MEDIUMTEXT(), *MYSQL)
 
-_ALLOWED = (
+_URL_FORMS = (
     "sqlite:///FILE, postgresql://USER@HOST/NAME, mysql://USER@HOST/NAME or "
     "mariadb://USER@HOST/NAME"
 )
@@ -96,7 +96,7 @@ def open_database(url: str, tables: MetaData) -> Engine:
         else:
             engine = postgresql_engine(parsed)
     except (ValueError, NoSuchModuleError, ImportError) as error:
-        raise Invalid("database", str(error), _ALLOWED) from error
+        raise Invalid("database", f"is not a usable URL ({error}); use {_URL_FORMS}") from error
     with engine.begin() as connection:
         create_tables(connection, tables)
     _add_new_columns(engine, tables)
@@ -120,8 +120,8 @@ def _add_new_columns(engine: Engine, tables: MetaData) -> None:
             names = ", ".join(sorted(each.name for each in missing))
             raise Invalid(
                 "database",
-                f"its table {name} is of an earlier version, without {names}",
-                "a new database, or an empty data folder",
+                f"table {name} is from an earlier version and lacks {names}; use a new database, "
+                "or an empty data folder",
             )
         new += missing
     for column in new:
@@ -261,11 +261,15 @@ def listed(ids: Iterable[int]) -> str:
 
 def _parsed(url: str) -> URL:
     if problem := url_problem(url):
-        raise Invalid("database", problem, _ALLOWED)
+        raise Invalid("database", f"{problem}; use {_URL_FORMS}")
     try:
         parsed = make_url(url)
     except ArgumentError:
-        raise Invalid("database", f"{hide_secrets(url)!r} is not an URL", _ALLOWED) from None
+        raise Invalid(
+            "database", f"must be a URL, got {hide_secrets(url)!r}; use {_URL_FORMS}"
+        ) from None
     if parsed.get_backend_name() not in ("sqlite", "postgres", "postgresql", *MYSQL):
-        raise Invalid("database", f"{parsed.get_backend_name()} is not supported", _ALLOWED)
+        raise Invalid(
+            "database", f"type {parsed.get_backend_name()} is not supported; use {_URL_FORMS}"
+        )
     return parsed

@@ -55,5 +55,5 @@ def claim_request(connection: Connection, table: Table, request: Request) -> boo
     if connection.execute(claim).rowcount:
         return True
     if connection.execute(select(table.c.sha256).where(this)).scalar_one() != digest:
-        raise Conflict("this request was applied before, with other values")
+        raise Conflict("this request was already applied, with different values")
     return False

@@ -77,8 +77,10 @@ class RedisStorage:
             client = Redis.from_url(server_url(url), socket_timeout=_TIMEOUT_S)
             client.ping()
         except (ValueError, RedisError) as error:
-            allowed = "redis://HOST:PORT/NUMBER or embedded:FOLDER"
-            raise Invalid("database", str(error), allowed) from error
+            raise Invalid(
+                "database",
+                f"cannot be opened ({error}); use redis://HOST:PORT/NUMBER or embedded:FOLDER",
+            ) from error
         fence = RedisFence(client)
         fence.create_tables()
         yield url, fence
@@ -130,5 +132,7 @@ def _wait_ready(url: str, log: Path) -> None:
         with Redis.from_url(url, retry=_START_RETRY) as client:
             client.ping()
     except RedisError as error:
-        why = f"the embedded server does not answer; see {log}"
-        raise Invalid("database", why, "a folder for its data") from error
+        raise Invalid(
+            "database",
+            f"must be a usable data folder, but the embedded server does not respond; see {log}",
+        ) from error

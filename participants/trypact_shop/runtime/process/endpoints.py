@@ -97,8 +97,11 @@ def public_address(variable: str, default: str) -> str:
 def without_secret(name: str, address: str) -> str:
     """Return an address or a URL. Raises Invalid if it has a password or a token."""
     if hide_secrets(address) != address:
-        allowed = "an address without a password or a token, because pages and logs show it"
-        raise Invalid(name, repr(hide_secrets(address)), allowed)
+        raise Invalid(
+            name,
+            "must not contain a password or a token, because pages and logs show it, "
+            f"got {hide_secrets(address)!r}",
+        )
     return address
 
 

@@ -20,7 +20,7 @@ from trypact_shop.contracts.errors import Invalid
 
 VARIABLE = "TRYPACT_SHOP_FAILPOINT"
 _OPERATIONS = ("try", "confirm", "cancel", "deliver")
-_ALLOWED = f"ACTION:OPERATION[:committed], where OPERATION is one of {', '.join(_OPERATIONS)}"
+_FORMAT = f"ACTION:OPERATION[:committed], where OPERATION is one of {', '.join(_OPERATIONS)}"
 
 
 class Failpoint:
@@ -36,7 +36,7 @@ class Failpoint:
         action, _, rest = armed.partition(":")
         operation, _, when = rest.partition(":")
         if not action or operation not in _OPERATIONS or when not in ("", "committed"):
-            raise Invalid(VARIABLE, repr(armed), _ALLOWED)
+            raise Invalid(VARIABLE, f"must be {_FORMAT}, got {armed!r}")
         self._at = (action, operation)
         self._committed = when == "committed"
 

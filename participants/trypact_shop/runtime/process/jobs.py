@@ -18,6 +18,6 @@ def logging_errors(job: str) -> Iterator[None]:
     try:
         yield
     except (SQLAlchemyError, AioRpcError, NotAnswering) as error:
-        logger.warning("%s is repeated later: %s", job, error)
+        logger.warning("%s will be retried: %s", job, error)
     except Exception:
-        logger.exception("%s is repeated later, after an unexpected error", job)
+        logger.exception("%s will be retried after an unexpected error", job)

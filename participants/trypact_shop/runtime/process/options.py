@@ -54,7 +54,7 @@ def listen_option(default: str | None = None) -> Callable[[Callable[..., Any]], 
         envvar="TRYPACT_SHOP_LISTEN",
         default=default,
         show_default=True,
-        help="Address to serve on, HOST:PORT; port 0 takes a free one.",
+        help="Address to serve on, HOST:PORT; port 0 selects a free port.",
     )
 
 

@@ -80,12 +80,17 @@ def load_secret(folder: Path) -> bytes:
         _create(path, secrets.token_hex(_SECRET_BYTES // 2).encode())
     secret = path.read_bytes().strip()
     if len(secret) != _SECRET_BYTES:
-        raise Invalid("keys", f"{path}: {len(secret)} characters", f"{_SECRET_BYTES} characters")
+        raise Invalid(
+            "keys",
+            f"must include an API key of {_SECRET_BYTES} characters, but {path} has {len(secret)}",
+        )
     return secret
 
 
 def _unusable(path: Path, why: str) -> Invalid:
-    return Invalid("keys", f"{path}: {why}", "RSA keys in PEM, without a password")
+    return Invalid(
+        "keys", f"must be RSA keys in PEM format without a password; cannot use {path}: {why}"
+    )
 
 
 def _new_key() -> bytes:

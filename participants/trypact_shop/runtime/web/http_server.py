@@ -32,7 +32,7 @@ BODY_BYTES_MAX = 262_144
 # The time in seconds that requests get to end when the server stops.
 _GRACE_S = 2
 _MULTIPART_ERROR = (
-    "Content-Type: multipart is not supported; allowed: application/x-www-form-urlencoded\n"
+    "multipart is not supported; set Content-Type to application/x-www-form-urlencoded\n"
 )
 _STATUSES = {
     Invalid: 400,
@@ -65,7 +65,9 @@ def bind(listen: str) -> socket.socket:
     try:
         return socket.create_server((host, int(port)))
     except (OSError, ValueError, OverflowError) as error:
-        raise Invalid("listen", f"cannot listen on {listen}: {error}", "a free HOST:PORT") from None
+        raise Invalid(
+            "listen", f"must be a free HOST:PORT; cannot listen on {listen}: {error}"
+        ) from None
 
 
 def address_of(bound: socket.socket) -> str:

@@ -101,7 +101,7 @@ async def open_provider(name: str, variable: str) -> AsyncIterator[Provider | No
         yield None
         return
     if problem := url_problem(url) or ("" if _is_http(url) else "is not an HTTP URL"):
-        raise Invalid(variable, problem, "http://HOST/PATH or https://HOST/PATH")
+        raise Invalid(variable, f"{problem}; use http://HOST/PATH or https://HOST/PATH")
     async with http_client() as http:
         yield Provider(name, url, http)
 

@@ -102,7 +102,7 @@ class OrderChanges:
             return Refused("order", "unknown_order", f"there is no order {order_id}")
         if order.status == order_pb2.ORDER_STATUS_PENDING:
             # A pending order can lack the goods that the flow delivers.
-            raise NotAnswering(f"order {order_id} is being created; repeat the request")
+            raise NotAnswering(f"order {order_id} is being created; retry the request")
         flow = Pay(order_id, order.buyer_user_id, Sale.of(order), pay_id, amount_cents, price_cents)
         return await flow.run(self._client)
 
@@ -172,7 +172,7 @@ class OrderChanges:
             order, refused = await self._run(flow)
             if refused is None or version or refused.code != ORDER_CHANGED:
                 return order, refused
-        raise NotAnswering(f"order {shop_order_id} changes too often; repeat the request")
+        raise NotAnswering(f"order {shop_order_id} changes too often; retry the request")
 
     async def refund(
         self,
@@ -189,7 +189,9 @@ class OrderChanges:
         need it, because a second refund of the same item is a valid request.
         """
         if pieces and not version:
-            raise Invalid("version", "0 with items", "the version of the order that was read")
+            raise Invalid(
+                "version", "is required with items; pass the version of the order that you read"
+            )
         goods = GoodsAfterRefund.WRITTEN_OFF if shortage else GoodsAfterRefund.RETURNED
         for _ in range(_REPEATS_MAX):
             order = await self._get(order_id)
@@ -209,7 +211,7 @@ class OrderChanges:
             refused = await wait_for_flow(self._client, xid, REFUND_WAIT_S)
             if refused is None or version or refused.code != ORDER_CHANGED:
                 return await self._get(order_id), refused
-        raise NotAnswering(f"order {order_id} changes too often; repeat the request")
+        raise NotAnswering(f"order {order_id} changes too often; retry the request")
 
     async def refund_return(self, return_id: int) -> bool:
         """Refund the pieces of a return; return whether it has ended.
@@ -289,7 +291,7 @@ class OrderChanges:
             )
             if refused is None or refused.code != ORDER_CHANGED:
                 return order, refused
-        raise NotAnswering(f"order {shop_order_id} changes too often; repeat the request")
+        raise NotAnswering(f"order {shop_order_id} changes too often; retry the request")
 
     async def end_shipment(self, shop_order_id: int) -> Changed:
         """Make an order SHIPPED whose waiting pieces were refunded after some parcels had left."""
@@ -307,7 +309,9 @@ class OrderChanges:
         """Return the request that ships the waiting pieces of a shop's order. Raises Invalid."""
         has_parcel = business_of(order).delivery is not Delivery.BOOKING
         if parcel.parcel_number and not has_parcel:
-            raise Invalid("parcel_number", f"{shop_order_id} is a booking", "empty")
+            raise Invalid(
+                "parcel_number", f"must be empty, because order {shop_order_id} is a booking"
+            )
         items = queries.shop_order_of(order, shop_order_id).items
         return ShipRequest(
             order.order_id,
@@ -324,7 +328,9 @@ class OrderChanges:
         """Record the receipt of a voucher or a booking whose buyer has shown the code."""
         checks.text("code", code)
         if not (shop_order_id := order_of(code)):
-            raise Invalid("code", f"{code!r} is no code", "the code on the page of the order")
+            raise Invalid(
+                "code", f"is not valid; enter the code shown on the order's page, got {code!r}"
+            )
         order = await self.order_of_shop(shop_order_id)
         # Another seller can redeem the code at the same time. Only one transaction may succeed.
         return await self._run(self._receipt(order, shop_order_id, code, redemption=new_xid()))
@@ -362,7 +368,7 @@ class OrderChanges:
             )
             if refused is None or refused.code != ORDER_CHANGED:
                 return order, refused
-        raise NotAnswering(f"order {shop_order_id} changes too often; repeat the request")
+        raise NotAnswering(f"order {shop_order_id} changes too often; retry the request")
 
     async def start_settle_timer(self, order_id: int) -> None:
         """Start the time for refunds of an order that was delivered without a parcel."""
@@ -396,7 +402,7 @@ class OrderChanges:
         except Refuse as refused:
             raise NotFound(refused.text) from None
         except TimeoutError:
-            raise NotAnswering("a transaction changes the order; repeat the request") from None
+            raise NotAnswering("a transaction is changing the order; retry the request") from None
 
     async def _change_shop_order(
         self,

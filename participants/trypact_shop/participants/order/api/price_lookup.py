@@ -93,7 +93,9 @@ class Prices:
             if other.order_type != first.order_type:
                 why = f"{first.goods_name} cannot be ordered together with {other.goods_name}"
                 for_user = f"{why}. Deselect one of them"
-                raise Invalid("lines", why, "one order for each", for_user=for_user)
+                raise Invalid(
+                    "lines", f"must be split into separate orders, because {why}", for_user=for_user
+                )
         return Offer(items, shipping_fees(items, found.shops), first.order_type)
 
     async def _get_goods(
@@ -133,7 +135,7 @@ class Prices:
             checks.whole("commission_bp", commission_bp, 0, checks.COMMISSION_BP_MAX)
         except Invalid as error:
             # The settlement is retried, so that it continues when the terms are corrected.
-            raise NotAnswering(f"inventory has invalid terms of shop {shop_id}: {error}") from None
+            raise NotAnswering(f"inventory has invalid terms for shop {shop_id}: {error}") from None
         return commission_bp
 
 
@@ -154,4 +156,4 @@ def shipping_fees(items: Sequence[Item], shops: Sequence[inventory_pb2.Shop]) ->
 def _failure(participant: str, error: AioRpcError) -> ShopError:
     if error.code() is grpc.StatusCode.NOT_FOUND:
         return NotFound(error.details() or f"{participant}: not found")
-    return NotAnswering(f"{participant} does not answer: {error.details() or error.code().name}")
+    return NotAnswering(f"{participant} does not respond: {error.details() or error.code().name}")

@@ -71,7 +71,9 @@ def _rate(connection: Connection, order_id: int, stars: int, text: str) -> None:
     status = rate_status(item)
     if status is RateStatus.NOT_RECEIVED:
         now = Status(item.status).name
-        raise PreconditionFailed.in_status("order", order_id, now, "RECEIVED or COMPLETED")
+        raise PreconditionFailed.in_status(
+            "order", order_id, now, "it must be RECEIVED or COMPLETED"
+        )
     this = rating.c.order_id == order_id
     if stars and status is RateStatus.RATABLE:
         values = {"order_id": order_id, "sku_id": item.sku_id, "stars": stars, "text": text}
@@ -87,9 +89,11 @@ def _rate(connection: Connection, order_id: int, stars: int, text: str) -> None:
 def _check_repeated(known: Row[Any] | None, stars: int, text: str) -> None:
     """Raise PreconditionFailed unless the item has this rating or this addition already."""
     if known is None:
-        raise PreconditionFailed("the item has no rating; allowed: 1 to 5 stars")
+        raise PreconditionFailed("the item has no rating yet; rate it with 1 to 5 stars first")
     if (known.stars, known.text) != (stars, text) and (0, known.addition) != (stars, text):
-        raise PreconditionFailed("the item is rated; allowed: one addition")
+        raise PreconditionFailed(
+            "the item is already rated, and a rating can have only one addition"
+        )
 
 
 def _set_status(connection: Connection, order_id: int, status: RateStatus) -> None:

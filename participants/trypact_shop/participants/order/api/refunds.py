@@ -146,7 +146,9 @@ def _find_items(
     }
     for order_id in order_ids:
         if order_id not in found:
-            raise Invalid("items.order_id", f"{order_id}", f"an item of order {order.order_id}")
+            raise Invalid(
+                "items.order_id", f"must be an item of order {order.order_id}, got {order_id}"
+            )
     return found
 
 

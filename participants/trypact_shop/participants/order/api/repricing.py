@@ -55,8 +55,8 @@ def reprice(
     if cart.payable_cents < 1:
         raise Invalid(
             "shop_discount_cents",
-            f"{yuan(shop_discount_cents)} yuan leaves {yuan(cart.payable_cents)} yuan to pay",
-            "a discount that leaves at least 0.01 yuan after coupons, coins and balance",
+            "must leave at least 0.01 yuan to pay after coupons, coins and balance, "
+            f"but {yuan(shop_discount_cents)} yuan leaves {yuan(cart.payable_cents)} yuan to pay",
         )
     prices = [
         OrderPrice(order_id, **level)

@@ -172,7 +172,7 @@ class OrderService(SqlServicer, order_pb2_grpc.OrderServiceServicer):
             refused = await submission.execute(self._client, known)
         except trypact.TrypactError as error:
             raise NotAnswering(
-                f"order {known.order_id}: {error}; repeat the request with its request_id"
+                f"order {known.order_id}: {error}; retry the request with the same request_id"
             ) from error
         if refused is not None:
             await asyncio.to_thread(
@@ -209,7 +209,9 @@ class OrderService(SqlServicer, order_pb2_grpc.OrderServiceServicer):
         try:
             business.check_actions(await self._client.actions())
         except trypact.TrypactError as error:
-            raise NotAnswering(f"the actions of order type {business.type}: {error}") from error
+            raise NotAnswering(
+                f"cannot check the actions of order type {business.type}: {error}"
+            ) from error
 
     async def _record_many(
         self, orders: Sequence[tuple[OrderRequest, PricedOrder]]
@@ -325,7 +327,11 @@ def _check_extra(request: OrderRequest, priced: PricedOrder) -> None:
     """Raise Invalid if the order type needs a text that is missing."""
     if priced.business and priced.business.extra_name and not request.extra:
         name = priced.business.extra_name
-        raise Invalid("extra", f"{name} is missing", "a text", for_user=f"Enter the {name.lower()}")
+        raise Invalid(
+            "extra",
+            f"is required for this order type ({name})",
+            for_user=f"Enter the {name.lower()}",
+        )
 
 
 def _contents(message: order_pb2.ParcelContents) -> Contents:

@@ -76,9 +76,9 @@ class OrderRequest(Checked):
 
     def _check(self) -> None:
         checks.request_id(self.request_id)
-        checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
+        checks.whole("number of lines", len(self.lines), 1, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
-        checks.whole("coupon_ids (how many)", len(self.coupon_ids), 0, checks.LINES_MAX)
+        checks.whole("number of coupon_ids", len(self.coupon_ids), 0, checks.LINES_MAX)
         checks.distinct("coupon_ids", self.coupon_ids)
         for coupon_id in self.coupon_ids:
             checks.identity("coupon_ids", coupon_id)

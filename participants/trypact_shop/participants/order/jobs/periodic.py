@@ -35,7 +35,7 @@ async def end_pending_orders(engine: Engine, client: trypact.Client) -> None:
     # The ids of the last submission that was read, and of the last one that is old enough.
     checked, due = 0, None
     while True:
-        with logging_errors("the ending of pending orders"):
+        with logging_errors("the resolution of pending orders"):
             newest = await in_thread(reader, queries.last_submission)
             if due is None:
                 in_flight = await in_thread(reader, queries.unsettled, 1, newest)

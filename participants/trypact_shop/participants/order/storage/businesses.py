@@ -13,7 +13,7 @@ from trypact_shop.runtime.persistence.database import save
 def register(connection: Connection, business: Business) -> None:
     """Create an order type, or change its actions for new orders. Raises Invalid."""
     if business.type == STOCK.type:
-        raise Invalid("type", "1 is for goods from the stock", "2 and above")
+        raise Invalid("type", "must be at least 2, because 1 is reserved for goods from the stock")
     save(connection, order_business, asdict(business))
 
 

@@ -246,7 +246,7 @@ def list_orders(
     if request.page_token:
         token = request.page_token
         if not (token.isascii() and token.isdigit() and len(token) <= len(str(checks.ID_MAX))):
-            raise Invalid("page_token", repr(token), "a next_page_token, unchanged")
+            raise Invalid("page_token", f"must be an unchanged next_page_token, got {token!r}")
         last = int(token)
         query = query.where(number > last if request.oldest_first else number < last)
     rows = connection.execute(query).all()
@@ -316,7 +316,7 @@ def _has_status(table: FromClause, status: order_pb2.OrderStatus.ValueType) -> C
     """Return the condition for orders with a status. Raises Invalid."""
     found = next((own for own, wire in _STATUSES.items() if wire == status), None)
     if found is None:
-        raise Invalid("status", str(status), "the status of a created order")
+        raise Invalid("status", f"must be the status of a created order, got {status}")
     return (table.c.status == found) & (table.c.status_ex != StatusEx.INIT)
 
 
@@ -360,7 +360,7 @@ def delete_order(connection: Connection, request: order_pb2.DeleteOrderRequest) 
     """Hide an ended order, or show it again. Raises Invalid, NotFound or PreconditionFailed."""
     target = _DELETIONS.get(request.deletion)
     if target is None:
-        raise Invalid("deletion", f"{request.deletion}", "NONE, RESTORABLE or FOR_EVER")
+        raise Invalid("deletion", f"must be NONE, RESTORABLE or FOR_EVER, got {request.deletion}")
     refused = update(order_submission).where(
         order_submission.c.order_id == request.order_id,
         order_submission.c.refused_by != "",
@@ -376,7 +376,7 @@ def delete_order(connection: Connection, request: order_pb2.DeleteOrderRequest) 
     if order.status not in _ENDED or order.visible == Visible.DELETED_FOR_EVER:
         status = "deleted for ever" if order.visible else Status(order.status).name
         raise PreconditionFailed.in_status(
-            "order", request.order_id, status, "CANCELLED, CLOSED or COMPLETED"
+            "order", request.order_id, status, "it must be CANCELLED, CLOSED or COMPLETED"
         )
     connection.execute(update(orders).where(this).values(visible=target))
 

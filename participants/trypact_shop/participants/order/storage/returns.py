@@ -120,13 +120,15 @@ def apply(
         select(order_ship).where(by_order(order_ship.c.order_id, shop_order_id))
     ).first()
     if parcel is None or not parcel.parcel_number:
-        raise PreconditionFailed(f"order {shop_order_id} had no parcel; allowed: a refund")
+        raise PreconditionFailed(f"order {shop_order_id} had no parcel; request a refund instead")
     # The carrier already returns a refused parcel.
     is_refused = reason == ReturnReason.REFUSED
     if is_refused and order.status != Status.SHIPPED:
-        raise PreconditionFailed(f"order {shop_order_id} was received; allowed: another reason")
+        raise PreconditionFailed(f"order {shop_order_id} was received; choose another reason")
     if is_refused and keeps_goods:
-        raise Invalid("keeps_goods", "the carrier returns a refused parcel", "another reason")
+        raise Invalid(
+            "keeps_goods", "needs another reason, because the carrier returns a refused parcel"
+        )
     return_id = insert_numbered(
         connection,
         order_return,
@@ -158,7 +160,9 @@ def _lock_returnable(connection: Connection, shop_order_id: int) -> Row[Any]:
     order = connection.execute(query).one()
     if order.status not in _RETURNABLE:
         status = Status(order.status).name
-        raise PreconditionFailed.in_status("order", shop_order_id, status, "SHIPPED or RECEIVED")
+        raise PreconditionFailed.in_status(
+            "order", shop_order_id, status, "it must be SHIPPED or RECEIVED"
+        )
     if order.reverse_status in (Reverse.OPEN, Reverse.REFUNDING):
         raise PreconditionFailed(f"order {shop_order_id} has an open return")
     return order
@@ -175,7 +179,9 @@ def _check_pieces(
     left = {row.order_id: row.quantity - row.refunded_quantity for row in connection.execute(query)}
     for order_id, count in pieces.items():
         if order_id not in left:
-            raise Invalid("items.order_id", f"{order_id}", f"an item of order {shop_order_id}")
+            raise Invalid(
+                "items.order_id", f"must be an item of order {shop_order_id}, got {order_id}"
+            )
         checks.whole(f"items.quantity of {order_id}", count, 1, left[order_id])
     return dict(pieces) or {order_id: count for order_id, count in left.items() if count}
 
@@ -205,8 +211,9 @@ def change(
         raise PreconditionFailed(f"return {return_id} has changed; read it again before you answer")
     target = _NEXT.get((state, step))
     if target is None:
-        allowed = ", ".join(each.name for start, each in _NEXT if start == state) or "none"
-        raise PreconditionFailed.in_status("return", return_id, state.name, allowed)
+        steps = " or ".join(each.name for start, each in _NEXT if start == state)
+        fix = f"the next step must be {steps}" if steps else "no further step is possible"
+        raise PreconditionFailed.in_status("return", return_id, state.name, fix)
     checks.text("remark", remark, least=0)
     values: dict[str, Any] = {"actor": callers.current().actor}
     if step == Step.SEND_BACK:
@@ -219,7 +226,9 @@ def change(
         document = {"return_id": return_id, "is_unsellable": is_unsellable}
         connection.execute(insert(return_stock_document).values(document))
     elif is_unsellable:
-        raise Invalid("is_unsellable", "this step writes no document", "with the step RECEIVE")
+        raise Invalid(
+            "is_unsellable", "needs the step RECEIVE, because this step writes no document"
+        )
     if target == ReturnState.REFUNDING:
         values["state_before_refund"] = state
     _move(connection, row, target, values, step, remark)
@@ -236,10 +245,14 @@ def _check_caller(row: Row[Any], step: Step) -> None:
     caller.check_shop(row.seller_shop_id, f"return {row.return_id}")
     decides = Role.PLATFORM if row.state in _OF_PLATFORM else Role.SELLER
     if step not in (Step.AGREE, Step.RECEIVE, Step.REJECT):
-        raise Forbidden(f"{step.name} is a step of the buyer; allowed: AGREE, RECEIVE or REJECT")
+        raise Forbidden(
+            f"only the buyer can take the step {step.name}; use AGREE, RECEIVE or REJECT"
+        )
     if caller.role is not decides:
         state = ReturnState(row.state).name
-        raise Forbidden.in_status("return", row.return_id, state, f"an answer of the {decides}")
+        raise Forbidden.in_status(
+            "return", row.return_id, state, f"only the {decides} can answer it"
+        )
 
 
 def _after_agreement(row: Row[Any]) -> ReturnState:

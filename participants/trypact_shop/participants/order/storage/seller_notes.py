@@ -29,7 +29,7 @@ def save(connection: Connection, request: order_pb2.SetSellerNotesRequest, calle
     for tag in notes.tags:
         checks.text("notes.tags", tag, most=_TAG_CHARACTERS_MAX)
         if _SEPARATOR in tag:
-            raise Invalid("notes.tags", f"{tag!r} has a comma", "other characters")
+            raise Invalid("notes.tags", f"must not contain a comma, got {tag!r}")
     order_id = request.shop_order_id
     this = and_(by_order(orders.c.order_id, order_id), orders.c.level == 2)
     # Without the lock, the log would repeat a concurrent change of the status and its event.

@@ -76,7 +76,9 @@ def shard_count() -> int:
     """Return the number of shards of new databases, from the environment. Raises Invalid."""
     count = os.environ.get(SHARDS_VARIABLE) or str(SHARDS)
     if not (count.isascii() and count.isdigit()):
-        raise Invalid(SHARDS_VARIABLE, repr(count), f"a whole number from 1 to {SHARDS_MAX}")
+        raise Invalid(
+            SHARDS_VARIABLE, f"must be a whole number from 1 to {SHARDS_MAX}, got {count!r}"
+        )
     checks.whole(SHARDS_VARIABLE, int(count), 1, SHARDS_MAX)
     return int(count)
 

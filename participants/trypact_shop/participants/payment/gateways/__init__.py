@@ -115,7 +115,7 @@ Gateways = Mapping[str, Gateway]
 def choose(gateways: Gateways, name: str) -> str:
     """Return the name of a gateway, by default the first one's. Raises Invalid."""
     if name and name not in gateways:
-        raise Invalid("gateway", repr(name), ", ".join(gateways))
+        raise Invalid("gateway", f"must be one of {', '.join(gateways)}, got {name!r}")
     return name or next(iter(gateways))
 
 

@@ -73,9 +73,9 @@ class Alipay:
         form = dict(parse_qsl(body, keep_blank_values=True, errors="surrogateescape"))
         content = signing.callback_content(form)
         if not signing.is_signed(content, form.get("sign", ""), self._account.gateway_key):
-            raise Invalid("sign", "the signature is not valid", "RSA2 by the gateway's key")
+            raise Invalid("sign", "is not a valid signature; sign with RSA2 and the gateway's key")
         if form.get("app_id") != self._account.app_id:
-            raise Invalid("app_id", repr(form.get("app_id")), self._account.app_id)
+            raise Invalid("app_id", f"must be {self._account.app_id}, got {form.get('app_id')!r}")
         return _receipt({name: signing.printable(value) for name, value in form.items()})
 
     def answer(self, error: str) -> Response:
@@ -126,7 +126,7 @@ class Alipay:
             download.raise_for_status()
             return read_bill(download.text)
         except (httpx.HTTPError, KeyError, ValueError) as error:
-            raise NotAnswering(f"the bill: {type(error).__name__}: {error}") from None
+            raise NotAnswering(f"cannot read the bill: {type(error).__name__}: {error}") from None
 
     async def _call(self, method: str, **content: str) -> dict[str, Any]:
         """Return a success or a business error. Raises NotAnswering for all other responses."""
@@ -162,7 +162,7 @@ def _receipt(fields: Mapping[str, str]) -> Receipt | None:
         return None
     number = fields.get("out_trade_no")
     if not number:
-        raise Invalid("out_trade_no", "it is missing", "the number of a trade")
+        raise Invalid("out_trade_no", "is missing; pass the trade number")
     amount_cents = cents("total_amount", fields.get("total_amount"))
     # The field is missing if there is no discount.
     paid = fields.get("buyer_pay_amount") or fields["total_amount"]

@@ -172,7 +172,7 @@ class WeChatPay:
             download.raise_for_status()
             return read_bill(download.text)
         except (_Rejected, httpx.HTTPError, KeyError, ValueError) as error:
-            raise NotAnswering(f"the bill: {type(error).__name__}: {error}") from None
+            raise NotAnswering(f"cannot read the bill: {type(error).__name__}: {error}") from None
 
     def _authorization(self, method: str, path: str, body: str) -> str:
         merchant = {"mchid": self._account.merchant_id, "serial_no": self._account.serial_no}
@@ -212,11 +212,14 @@ class WeChatPay:
             return None
         for name, own in (("appid", self._account.app_id), ("mchid", self._account.merchant_id)):
             if transaction.get(name) != own:
-                raise Invalid(name, repr(transaction.get(name)), own)
+                raise Invalid(name, f"must be {own}, got {transaction.get(name)!r}")
         number, amount = transaction.get("out_trade_no"), transaction.get("amount") or {}
         total = amount.get("total")
         if not isinstance(number, str) or type(total) is not int or total < 1:
-            raise Invalid("amount.total", f"{total!r} of trade {number!r}", "whole cents")
+            raise Invalid(
+                "amount.total",
+                f"must be a positive number of whole cents, got {total!r} for trade {number!r}",
+            )
         discount_cents = total - int(amount.get("payer_total", total))
         trade_no = str(transaction.get("transaction_id", ""))
         return Receipt(NAME, number, trade_no, total, discount_cents)
