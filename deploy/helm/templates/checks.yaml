@@ -1,7 +1,7 @@
 {{- /* The checks that values.schema.json cannot express. */}}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace .Values.journalSecret }}
 {{- if regexMatch "^\\s*(sqlite|memory):" (dig "data" "url" "" $secret | b64dec) }}
-{{- fail "journalSecret must name a database server, or each pod would have its own journal and lose it" }}
+{{- fail "journalSecret must name a database server, or each pod would have its own journal" }}
 {{- end }}
 
 {{- /* Kubernetes would reject the change too late, after the migration, or keep the old value. */}}
