@@ -3,7 +3,7 @@
 A server that hangs causes no error, and a driver that waits for it cannot be interrupted. So a
 thread shuts down the socket of each overdue transaction, which all drivers report as a lost
 connection. That includes the waits inside the pool, such as its test of an idle connection.
-docs/decisions/0030-one-deadline-for-a-hung-database.md has the reasons.
+docs/decisions/0030-hung-participant-database.md has the reasons.
 """
 
 import logging
@@ -44,7 +44,7 @@ _OVERDUE = (
 )
 _POOL_TIMEOUT = (
     "{}; if the database is up and requests hold all connections, give the participant a pool of "
-    "its own; see docs/how-to/fences.md#connections"
+    "its own; see docs/how-to/fences.md#connection-pools"
 )
 
 
