@@ -162,7 +162,7 @@ async def test_coordinator_sends_the_largest_results_and_rejects_one_more(
 
     async with agency.participant.serve(coordinator=world.endpoint, grace=0.1) as server:
         await server.wait_registered()
-        with pytest.raises(errors.LimitExceeded, match="8 branches with share_result, .* got 9"):
+        with pytest.raises(errors.LimitExceeded, match=r"8 branches with share_result, .* got 9"):
             await client.execute("trip", steps(SHARED_RESULTS_MAX + 1))
         assert not agency.calls
         await client.execute("trip", steps(SHARED_RESULTS_MAX))
