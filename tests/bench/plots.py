@@ -8,10 +8,11 @@ import matplotlib as mpl
 from matplotlib.figure import Figure
 from matplotlib.ticker import StrMethodFormatter
 
+from tests.bench.peers import by_hand
 from tests.bench.results import BenchmarkResults
 
 # From a colour-blind safe palette (Okabe and Ito, 2008).
-BLUE, GREY = "#0072B2", "#999999"
+BLUE, SKY_BLUE, GREY = "#0072B2", "#56B4E9", "#999999"
 RC_PARAMS: Any = {
     "svg.hashsalt": "trypact",
     "svg.fonttype": "none",
@@ -67,6 +68,38 @@ def alternatives(figure: Figure, results: BenchmarkResults) -> None:
         axes.tick_params(left=False, labelleft=number == 1)
 
 
+def dtm_and_seata(figure: Figure, results: BenchmarkResults) -> None:
+    """Draw the rates that were measured by hand, which the page shows with the other peers."""
+    if not results.sagas:
+        return
+    figure.set_size_inches(8.5, 3.2)
+    figure.suptitle(f"Transfers per second with trypact {by_hand.VERSION} (more is better)")
+    rates = {(one.load, one.system): one.rate for one in by_hand.measurements()}
+    systems = [system for load, system in rates if load == "TCC"]
+    loads = ["TCC", "hot row", "sold out", "saga", "TCC, 1 client"]
+    for load, axes in zip(loads, figure.subplots(1, len(loads), sharex=True), strict=True):
+        bars = axes.barh(
+            [system if system in by_hand.PEERS else f"trypact: {system}" for system in systems],
+            [rates.get((load, system), 0) for system in systems],
+            color=[_colour_of(system) for system in systems],
+            height=0.7,
+        )
+        labels = [str(rates.get((load, system), "not measured")) for system in systems]
+        axes.bar_label(bars, labels, padding=3)
+        name, _, clients = load.partition(", ")
+        axes.set_title(f"{name}\n{clients or '64 clients'}")
+        axes.invert_yaxis()
+        axes.set(xlim=(0, 1.35 * max(rates.values())), xticks=[])
+        axes.spines["bottom"].set_visible(False)
+        axes.tick_params(left=False, labelleft=load == loads[0])
+
+
+def _colour_of(system: str) -> str:
+    if system in by_hand.PEERS:
+        return GREY
+    return SKY_BLUE if "plain" in system else BLUE
+
+
 def overload(figure: Figure, results: BenchmarkResults) -> None:
     """Draw confirmed against offered load, with a panel for each bottleneck."""
     figure.set_size_inches(7.5, 3.2)
@@ -89,5 +122,6 @@ def overload(figure: Figure, results: BenchmarkResults) -> None:
 
 PLOTS: dict[str, Callable[[Figure, BenchmarkResults], None]] = {
     "alternatives": alternatives,
+    "dtm-and-seata": dtm_and_seata,
     "overload": overload,
 }

@@ -42,7 +42,7 @@ from tests.bench.checkout import tables as checkout_tables
 from tests.bench.closed_loop_client import BRANCHES
 from tests.bench.open_loop_client import StreamInitiator, encode_requests
 from tests.bench.overload import overload
-from tests.bench.peers.by_hand import dtm_and_seata
+from tests.bench.peers import by_hand
 from tests.bench.plan import Plan, Step, by_round, in_turns, single_rounds
 from tests.bench.processes import Processes
 from tests.bench.recovery import recovery, split
@@ -468,18 +468,29 @@ def test_published_page_begins_with_the_forms_and_the_peers() -> None:
 
 
 def test_ratio_to_a_peer_is_in_parentheses_when_it_is_inconclusive() -> None:
-    # A single client's rounds are 1.03 and 0.79 times the faster peer's as TCC.
-    assert "| 0.68 | (0.91) | 0.73 |" in dtm_and_seata().notes
+    # As TCC, the rounds of Go's plain handlers are 1.07, 0.87, 0.93 and 0.95 times the peer's.
+    assert "| Go, plain | (0.94) | 0.83 |" in by_hand.dtm_and_seata().notes
 
 
-def test_readme_has_the_measured_rates_of_its_checkout_and_then_of_the_peers() -> None:
-    section = (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("\n## ")[0]
-    checkout, peers = re.findall(r"(?m)(?:^\|.+\n)+", section)
+def readme_performance() -> str:
+    return (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("\n## ")[0]
+
+
+def test_readme_has_the_measured_rates_of_its_checkout() -> None:
+    (checkout,) = re.findall(r"(?m)(?:^\|.+\n)+", readme_performance())
     published = results.load(PAGE.with_suffix(".json"))
 
     assert checkout.strip() == checkout_tables.rates(published.checkouts).markdown
-    assert all(row in dtm_and_seata().markdown for row in peers.splitlines())
-    assert [row.split()[1] for row in peers.splitlines()[-2:]] == ["DTM", "Seata"]
+
+
+def test_readme_summarizes_the_measured_comparison_with_the_peers() -> None:
+    ours = [one for one in by_hand.measurements() if one.system not in by_hand.PEERS]
+    batched = [one for one in ours if "plain" not in one.system and "1 client" not in one.load]
+    as_tcc = [one.of_faster_peer for one in batched if one.load == "TCC"]
+
+    assert [one for one in ours if one.of_faster_peer > 1] == batched
+    assert f"{min(as_tcc):.1f} to {max(as_tcc):.1f} times" in readme_performance()
+    assert f"**trypact {by_hand.VERSION}**" in readme_performance()
 
 
 def test_new_baseline_does_not_hide_a_missed_count_of_the_published_page() -> None:
