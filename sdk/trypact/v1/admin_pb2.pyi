@@ -586,6 +586,7 @@ class TransactionSummary(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     ALLOWED_COMMANDS_FIELD_NUMBER: _builtins.int
     MAY_END_BY_ITSELF_FIELD_NUMBER: _builtins.int
+    NEEDS_REPAIR_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     name: _builtins.str
     state: _transaction_pb2.TransactionState.ValueType
@@ -603,6 +604,10 @@ class TransactionSummary(_message.Message):
     may_end_by_itself: _builtins.bool
     """It is stuck, but needs no operator yet: waiting can help, and its cause has lasted for less
     than two minutes.
+    """
+    needs_repair: _builtins.bool
+    """Its explanation recommends a repair, such as fixing a handler or starting a participant. That
+    can be so before it is stuck, and while it may still end by itself.
     """
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
@@ -640,10 +645,11 @@ class TransactionSummary(_message.Message):
         cause: _builtins.str = ...,
         allowed_commands: _abc.Iterable[Global___AllowedCommand] | None = ...,
         may_end_by_itself: _builtins.bool = ...,
+        needs_repair: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "settled_at", b"settled_at", "waiting_for", b"waiting_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed_commands", b"allowed_commands", "branches", b"branches", "cause", b"cause", "created_at", b"created_at", "headline", b"headline", "initiator", b"initiator", "labels", b"labels", "mark", b"mark", "may_end_by_itself", b"may_end_by_itself", "name", b"name", "paused", b"paused", "settled_at", b"settled_at", "state", b"state", "stuck_reason", b"stuck_reason", "waiting_for", b"waiting_for", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed_commands", b"allowed_commands", "branches", b"branches", "cause", b"cause", "created_at", b"created_at", "headline", b"headline", "initiator", b"initiator", "labels", b"labels", "mark", b"mark", "may_end_by_itself", b"may_end_by_itself", "name", b"name", "needs_repair", b"needs_repair", "paused", b"paused", "settled_at", b"settled_at", "state", b"state", "stuck_reason", b"stuck_reason", "waiting_for", b"waiting_for", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1151,6 +1157,7 @@ class Cause(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     MAY_END_BY_ITSELF_FIELD_NUMBER: _builtins.int
     IS_OUTAGE_FIELD_NUMBER: _builtins.int
+    NEEDS_REPAIR_FIELD_NUMBER: _builtins.int
     action: _builtins.str
     """The action that fails; empty if the transactions are frozen, or disputed by a fence."""
     operation: _builtins.str
@@ -1168,6 +1175,10 @@ class Cause(_message.Message):
     is_outage: _builtins.bool
     """The participant of `action` does not answer. The cause covers all its actions and operations,
     so the other fields show only the newest transaction.
+    """
+    needs_repair: _builtins.bool
+    """The explanation of the oldest of these transactions, or of any of `xids`, recommends a repair
+    for this cause.
     """
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
@@ -1191,10 +1202,11 @@ class Cause(_message.Message):
         id: _builtins.str = ...,
         may_end_by_itself: _builtins.bool = ...,
         is_outage: _builtins.bool = ...,
+        needs_repair: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "answer", b"answer", "failure", b"failure", "id", b"id", "is_outage", b"is_outage", "may_end_by_itself", b"may_end_by_itself", "operation", b"operation", "reason", b"reason", "since", b"since", "transactions", b"transactions", "xids", b"xids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "answer", b"answer", "failure", b"failure", "id", b"id", "is_outage", b"is_outage", "may_end_by_itself", b"may_end_by_itself", "needs_repair", b"needs_repair", "operation", b"operation", "reason", b"reason", "since", b"since", "transactions", b"transactions", "xids", b"xids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -113,7 +113,7 @@ async def test_tx_commands_list_show_and_explain_transactions(harness: Harness) 
     table = (await run("tx", "stuck", server=server)).out.splitlines()
     assert dict(line.split()[:2] for line in table[1:]) == {
         "stuck": "investigate",
-        "failing": "wait",
+        "failing": "investigate",
     }
     assert set(delayed) == {"stuck", "failing"}
     assert delayed["stuck"]["stuck_reason"] == "inventory: Confirm of bad: no such reservation"

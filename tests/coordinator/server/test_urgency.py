@@ -13,6 +13,7 @@ from trypact_coordinator.core.events import (
     Pending,
     Refused,
     TimerFired,
+    Unknown,
 )
 from trypact_coordinator.core.step import freeze
 from trypact_coordinator.core.transaction import (
@@ -28,7 +29,7 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.ports import CauseCount
 from trypact_coordinator.server.admin.service import summary
 from trypact_coordinator.server.explain.causes import describe_cause
-from trypact_coordinator.server.explain.explanation import explain
+from trypact_coordinator.server.explain.explanation import describe, explain
 from trypact_coordinator.server.explain.progress import first_failure_at
 from trypact_coordinator.server.explain.urgency import ALERT_AGE_US
 
@@ -137,6 +138,34 @@ def test_operator_is_needed_for_unread_fence_only_from_the_age_of_the_alert() ->
 
     assert verdicts(tx, STARTED + ALERT_AGE_US - 1) == {False}
     assert verdicts(tx, STARTED + ALERT_AGE_US) == {True}
+
+
+def recommends_repair(tx: Transaction, now: int) -> bool:
+    return not describe(tx, now).recommendation.text.startswith("Nothing")
+
+
+@pytest.mark.parametrize("operation", Operation)
+def test_lists_advise_a_repair_exactly_when_the_explanation_does(operation: Operation) -> None:
+    advised = set()
+    for failure in Failure:
+        once = calling(operation).answers("stock", operation, Unknown("an error", failure))
+        stuck = calling(operation).fails_until_stuck("stock", operation, failure)
+        for tx, now in [(once.tx, once.now), (stuck.tx, stuck.now)]:
+            assert summary(tx, now).needs_repair == recommends_repair(tx, now), failure
+        cause = describe_cause(CauseCount("a", 1, 0), [stuck.tx], stuck.now)
+        assert cause.may_end_by_itself
+        assert cause.needs_repair == recommends_repair(stuck.tx, stuck.now), failure
+        advised.add(cause.needs_repair)
+
+    assert advised == {True, False}
+
+
+@pytest.mark.parametrize("cause", WAITING_CANNOT_HELP)
+def test_lists_advise_a_repair_when_waiting_cannot_help(cause: str) -> None:
+    scenario = WAITING_CANNOT_HELP[cause]()
+
+    assert summary(scenario.tx, scenario.now).needs_repair
+    assert describe_cause(CauseCount("a", 1, 0), [scenario.tx], scenario.now).needs_repair
 
 
 def test_prometheus_alert_has_the_same_age() -> None:

@@ -246,9 +246,14 @@ def _needs_operator(row: Any) -> bool:
 
 
 def _advice(row: Any) -> str:
-    if _needs_operator(row):
+    # A coordinator of 0.6.0 does not set `needs_repair`.
+    if row.needs_repair or _needs_operator(row):
         return "investigate"
     return "resume" if row.paused else "wait"
+
+
+def _advice_for_cause(cause: admin_pb2.Cause) -> str:
+    return "investigate" if cause.needs_repair or not cause.may_end_by_itself else "wait"
 
 
 def _urgency(row: Any) -> tuple[bool, bool, int]:
@@ -268,8 +273,8 @@ def _urgency(row: Any) -> tuple[bool, bool, int]:
 def causes(output: Format, server: str, timeout: int, limit: int) -> None:
     """Count all stuck transactions by the call that fails and its error.
 
-    The advice `wait` means only that a retry may still succeed. `trypact tx explain XID` recommends
-    a fix, and `-o wide` shows xids. Pass a cause's id to `trypact tx bulk --cause`.
+    The advice is `investigate` if `trypact tx explain XID` recommends a fix, and `-o wide` shows
+    the xids. Pass a cause's id to `trypact tx bulk --cause`.
     """
     request = admin_pb2.ListCausesRequest(page_size=limit)
     found = call_once(server, timeout, request, "the causes could not be listed")
@@ -277,7 +282,7 @@ def causes(output: Format, server: str, timeout: int, limit: int) -> None:
         ("CAUSE", lambda row: row.id),
         ("TRANSACTIONS", lambda row: str(row.transactions)),
         ("SINCE", lambda row: briefly(micros(found, "now") - micros(row, "since"))),
-        ("ADVICE", lambda row: "wait" if row.may_end_by_itself else "investigate"),
+        ("ADVICE", _advice_for_cause),
         ("CALL", _failing_call),
         ("ERROR", lambda row: as_example(row.reason, row.transactions) or "-"),
     ]

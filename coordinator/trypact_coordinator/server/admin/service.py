@@ -60,7 +60,7 @@ from trypact_coordinator.server.admin.traffic import traffic_response
 from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 from trypact_coordinator.server.explain.causes import cause_headline, describe_cause
-from trypact_coordinator.server.explain.explanation import describe, ping_remedy
+from trypact_coordinator.server.explain.explanation import describe, needs_repair, ping_remedy
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import (
     blocking_branches,
@@ -480,6 +480,7 @@ def summary(tx: Transaction, now: int = 0) -> admin_pb2.TransactionSummary:
         paused=tx.paused,
         stuck_reason=stuck_reason(tx),
         may_end_by_itself=tx.stuck and not needs_operator(tx, now),
+        needs_repair=needs_repair(tx, now),
         cause=cause_id(tx) or "",
         created_at=wire.timestamp(tx.created_at),
         settled_at=wire.timestamp(tx.settled_at),

@@ -9,6 +9,7 @@ from trypact_coordinator.core.sentences import operation_name
 from trypact_coordinator.core.transaction import Branch, Transaction
 from trypact_coordinator.ports import CauseCount
 from trypact_coordinator.server import wire
+from trypact_coordinator.server.explain.explanation import branch_needs_repair, needs_repair
 from trypact_coordinator.server.explain.headline import headline, outstanding_call
 from trypact_coordinator.server.explain.progress import first_failure_at
 from trypact_coordinator.server.explain.urgency import branch_needs_operator, needs_operator
@@ -23,6 +24,7 @@ def describe_cause(count: CauseCount, examples: Sequence[Transaction], now: int)
     cause.id, cause.transactions = count.id, count.transactions
     cause.xids[:] = [tx.xid for tx in examples[:_XIDS_MAX]]
     cause.may_end_by_itself = not any(cause_needs_operator(tx, count.id, now) for tx in examples)
+    cause.needs_repair = any(_cause_needs_repair(tx, count.id, now) for tx in examples)
     if since := wire.timestamp(min(failed_at for _, failed_at in described)):
         cause.since.CopyFrom(since)
     return cause
@@ -34,6 +36,13 @@ def cause_needs_operator(tx: Transaction, cause: str, now: int) -> bool:
     if isinstance(origin, str):
         return needs_operator(tx, now)
     return branch_needs_operator(tx, origin, now)
+
+
+def _cause_needs_repair(tx: Transaction, cause: str, now: int) -> bool:
+    origin = _origin(tx, cause)
+    if isinstance(origin, str):
+        return needs_repair(tx, now)
+    return branch_needs_operator(tx, origin, now) or branch_needs_repair(tx, origin, now)
 
 
 def cause_headline(tx: Transaction, cause: str) -> str:

@@ -325,7 +325,7 @@ def _by_urgency(tx: Transaction, now: int) -> list[Branch]:
     stuck.sort(key=lambda branch: not branch_needs_operator(tx, branch, now))
     stuck.sort(key=is_skip_unrecorded, reverse=True)
     others = [branch for branch in blocking if not branch.stuck]
-    others.sort(key=lambda branch: not (branch.pending or _needs_repair(tx, branch, now)))
+    others.sort(key=lambda branch: not (branch.pending or branch_needs_repair(tx, branch, now)))
     return stuck + others
 
 
@@ -355,7 +355,7 @@ def _further_branches(
 ) -> Iterator[_Field]:
     for branch in branches[:_DESCRIBED_MAX]:
         if is_failing(tx, branch):
-            repair = _repair(branch, over_http) if _needs_repair(tx, branch, now) else ""
+            repair = _repair(branch, over_http) if branch_needs_repair(tx, branch, now) else ""
             yield "Also failed", f"{_call(tx, branch)}: {_quoted(_error(branch))}. {repair}".strip()
             yield from _exception(branch, shown)
         else:
@@ -510,7 +510,7 @@ def _action(
             f"by hand, run `{_command(tx, 'skip-branch', branch.spec.id)}`. If calls remain, "
             f"`{_command(tx, 'resume')}` resumes them."
         )
-    repair = _repair(branch, over_http) if branch and _needs_repair(tx, branch, now) else ""
+    repair = _repair(branch, over_http) if branch and branch_needs_repair(tx, branch, now) else ""
     if tx.paused:
         action = _with_command(f"{repair} Then resume." if repair else "Resume it.", tx, "resume")
     elif branch and branch.pending:
@@ -523,7 +523,17 @@ def _action(
     return action
 
 
-def _needs_repair(tx: Transaction, branch: Branch, now: int) -> bool:
+def needs_repair(tx: Transaction, now: int) -> bool:
+    """Return whether `describe` recommends more than waiting or resuming.
+
+    The advice of `tx stuck` and `tx causes` uses this rule, so that it agrees with `tx explain`.
+    """
+    if needs_operator(tx, now) or dispute(tx):
+        return True
+    return tx.is_open and any(branch_needs_repair(tx, each, now) for each in _by_urgency(tx, now))
+
+
+def branch_needs_repair(tx: Transaction, branch: Branch, now: int) -> bool:
     """Return whether the failures of a branch are more than chance or brief backpressure."""
     if branch.pending:
         return False
