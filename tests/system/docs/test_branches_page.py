@@ -42,6 +42,36 @@ async def test_branches_page_fragment_takes_the_second_choice(
     assert seen == booked
 
 
+async def test_branches_page_faster_checkout_returns_without_any_confirm(
+    rows: SqlAlchemyFence,
+) -> None:
+    (ordering,) = fragments("docs/how-to/branch-kinds.md", "Faster checkouts")
+    stock, wallet = (trypact.Participant(name, fence=rows) for name in ("stock", "wallet"))
+    seen: list[str] = []
+
+    class Step:
+        def try_(self, call: Call[Any], connection: Connection) -> None:
+            seen.append(f"{call.branch_id} {call.operation}")
+
+        cancel = try_
+
+    class Reservation(Step):
+        confirm = Step.try_
+
+    stock.tcc("reserve")(Reservation)
+    wallet.tcc("pay")(Reservation)  # for initiators that have not changed yet
+    wallet.saga("pay")(Step)
+
+    async with Environment([stock, wallet]) as env:
+        names = {**NAMES, "client": env}
+        await run(ordering, names)
+        assert names["outcome"].state == "confirming"
+        await env.run_until_idle()
+
+        assert (await env.get("order-17")).state == "confirmed"
+    assert sorted(seen) == ["pay try", "reserve confirm", "reserve try"]
+
+
 async def test_branches_page_flash_sale_calls_no_wallet_when_sold_out(
     rows: SqlAlchemyFence,
 ) -> None:
