@@ -83,7 +83,7 @@ def test_former_rate_returns_within_15_s_after_a_stall(
         """Answer as the SDK does, which returns calls that have waited for half of the timeout."""
         if call.xid in running:
             await asyncio.sleep(2.5)
-            return Retry(0, "an earlier call of this branch still runs")
+            return Retry(0, "an earlier call of this branch is still running")
         try:
             async with asyncio.timeout(2.5):
                 await workers.acquire()

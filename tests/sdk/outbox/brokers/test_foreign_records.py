@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -30,16 +31,17 @@ READABLE: list[tuple[bytes | None, dict[str, bytes]]] = [
     (b"odd headers", {"event": b"b", "binary": b"\x80", "long": b"x" * 9_000, "empty": b""}),
     (b"\xff" * PAYLOAD_BYTES_MAX, {"event": b"x" * 64}),
 ]
-# (body, headers, a part of the reason)
+NO_ID = "the message has no id"
+# (body, headers, a pattern of the reason). Some brokers drop an empty or binary header.
 UNREADABLE: list[tuple[bytes | None, dict[str, bytes], str]] = [
-    (b"equal records", {}, "id: is"),
-    (b"equal records", {}, "id: is"),
-    (None, {}, "id: is"),
-    (b"empty id", {"event": b""}, "id: is"),
+    (b"equal records", {}, NO_ID),
+    (b"equal records", {}, NO_ID),
+    (None, {}, NO_ID),
+    (b"empty id", {"event": b""}, f"id must be 1 to 64 bytes long|{NO_ID}"),
     (b"long id", {"event": b"x" * 65}, "id must be at most 64 bytes, got 65"),
-    (b"binary id", {"event": b"\x80"}, "id: is"),
-    (b"binary id", {"event": b"\x81"}, "id: is"),
-    (b"raise", {"event": b"c"}, "message_id raised ValueError: bad ?"),
+    (b"binary id", {"event": b"\x80"}, f"id must contain only printable characters|{NO_ID}"),
+    (b"binary id", {"event": b"\x81"}, f"id must contain only printable characters|{NO_ID}"),
+    (b"raise", {"event": b"c"}, r"message_id raised ValueError: bad \?"),
     (b"number", {"event": b"d"}, "id must be a string"),
     (b"\xff" * (PAYLOAD_BYTES_MAX + 1), {"event": b"large"}, "at most 262144 bytes, got 262145"),
 ]
@@ -105,7 +107,8 @@ async def test_foreign_records_are_handled_or_dead(destination: Broker, tmp_path
         assert sorted(warehouse.handled) == sorted(good)
         dead = warehouse.dead()
         assert sorted(row.payload for row in dead) == sorted(bad)
-        assert [row.last_error for row in dead if reasons[row.payload] not in row.last_error] == []
+        for row in dead:
+            assert re.search(reasons[row.payload], row.last_error), row.last_error
         assert "large" in [row.message_id for row in dead]
         assert "ValueError" in await warehouse.command("list")
 

@@ -41,7 +41,7 @@ _LOST = (
 )
 CAUSES = {
     Fault.READ_ONLY: "read.only",
-    Fault.HANG: "a connection is (silent|unresponsive)|Timeout reading",
+    Fault.HANG: "a connection is unresponsive|Timeout reading",
     Fault.NEW_ADDRESS: _LOST,
     Fault.LONG_OUTAGE: _LOST,
     Fault.CERTIFICATES: "certificate verify failed",
