@@ -205,7 +205,7 @@ async def test_booking_is_accepted_and_received_at_the_check_in(shop: VirtualGoo
 
 async def test_redemption_rejects_a_malformed_code(shop: VirtualGoodsShop) -> None:
     for code in ("", "x", "12", "x-12", "²-A"):
-        with pytest.raises(Invalid, match=r"^code (is not valid|must be 1 to 255 characters)"):
+        with pytest.raises(Invalid, match=r"^code (.* is not valid|must be 1 to 255 characters)"):
             await shop.changes.redeem(code)
 
 

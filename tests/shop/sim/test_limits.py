@@ -98,7 +98,7 @@ async def test_total_of_a_repriced_order_is_limited(market: Market) -> None:
 
 async def test_redemption_rejects_a_malformed_code(market: Market) -> None:
     request = order_pb2.RedeemCodeRequest(code="9" * 30 + "-A")
-    with pytest.raises(AioRpcError, match="code is not valid"):
+    with pytest.raises(AioRpcError, match=r"code .* is not valid"):
         await market.stub(OrderServiceStub, "order").RedeemCode(request)
 
 

@@ -132,7 +132,7 @@ def _check_words(tokens: list[Token], sql: str) -> None:
     words = [_word(token) for token in tokens if token.token_type is not TokenType.HINT]
     has_verb = words[:1] in (["INSERT"], ["UPDATE"], ["DELETE"])
     if not has_verb or ";" in words:
-        why = "has several statements" if has_verb else "begins with another word"
+        why = "has several statements" if has_verb else "is none of these"
         raise ValueError(f"sql must be one INSERT, UPDATE or DELETE, but {sql[:60]!r} {why}")
     if words[:2] in (["INSERT", "IGNORE"], ["UPDATE", "IGNORE"]):
         raise ValueError(

@@ -329,7 +329,7 @@ class OrderChanges:
         checks.text("code", code)
         if not (shop_order_id := order_of(code)):
             raise Invalid(
-                "code", f"is not valid; enter the code shown on the order's page, got {code!r}"
+                "code", f"{code!r} is not valid; enter the code shown on the order's page"
             )
         order = await self.order_of_shop(shop_order_id)
         # Another seller can redeem the code at the same time. Only one transaction may succeed.
