@@ -336,7 +336,7 @@ class ParticipantServer:
             await self._registration.registered.wait()
 
     async def stop(self) -> None:
-        """Deregister, wait for running calls, and stop. Repeated calls have no effect."""
+        """Deregister, wait for running calls, and stop. Further calls have no effect."""
         if self._stopping is None:
             self._stopping = asyncio.create_task(self._stop())
         await asyncio.shield(self._stopping)
