@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 
-from tests.support.shop.in_process_grpc import InProcessServer, error_of
+from tests.support.shop.in_process_grpc import Aborted, InProcessServer, error_of
 from tests.support.virtual_loop import StandaloneLoop
 
 # The longest time of a function on a thread, which is usually one local transaction.
@@ -118,7 +118,11 @@ class ShopProcess(InProcessServer):
         """Run a request of another process. Raises Crashed."""
 
         async def answer() -> Any:
-            return await work
+            try:
+                return await work
+            except Aborted as status:
+                # An error status is a response, which is lost if the caller has stopped waiting.
+                return status
 
         task = self._create_task(answer())
         try:
@@ -130,7 +134,9 @@ class ShopProcess(InProcessServer):
                 task.cancel()
         if not task.done():
             raise Crashed
-        return task.result()
+        if isinstance(response := task.result(), Aborted):
+            raise response
+        return response
 
     def _create_task(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         context = copy_context()
