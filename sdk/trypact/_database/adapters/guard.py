@@ -79,6 +79,10 @@ class Driver:
         """Run statements, and return their results. Raises the error of the first that fails."""
         return [connection.send(*statement) for statement in statements]
 
+    def can_pipeline_transaction(self, connection: "SqlConnection") -> bool:
+        """Whether `send_together` can now run a transaction from its BEGIN to its COMMIT."""
+        return False
+
     def before_handler(self, transaction: "SqlTransaction") -> None:
         """Prepare the check of `after_handler`."""
         transaction.send(_SAVEPOINT)

@@ -29,6 +29,11 @@ class Psycopg(Driver):
         with connection.wrapped_errors(statements[0][0]):
             return run_pipeline(connection.driver_connection, statements)
 
+    def can_pipeline_transaction(self, connection: SqlConnection) -> bool:
+        pgconn = connection.driver_connection.pgconn
+        # A listener of the pool or of the connection may have begun the transaction.
+        return pgconn.transaction_status == TransactionStatus.IDLE and not pgconn.pipeline_status
+
 
 class SyncPsycopg(Psycopg):
     """Sync connections, whose transaction status shows without a savepoint what a handler did."""

@@ -4,12 +4,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Generic
 
-from sqlalchemy import MetaData, Table
+from sqlalchemy import Executable, MetaData, Table
 
 from trypact._call import IncomingCall
 from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
-from trypact._database.compiled import table_name
-from trypact._database.errors import ErrorClass
+from trypact._database.compiled import compiled, table_name
+from trypact._database.dialects.backend import SET_READ_COMMITTED
+from trypact._database.errors import ErrorClass, error_code
 from trypact._database.time_limits import (
     LONG_LOCK_WAIT_MS,
     SHORT_LOCK_WAIT_MS,
@@ -34,6 +35,7 @@ LISTED_ROWS_MAX = 1_000
 # A batch handler that also writes through a connection of its own can wait for a row that its batch
 # has locked. The server cannot detect this deadlock, because the batch's session is only idle.
 BATCH_IDLE_TIMEOUT_MS = 3_000
+_INSUFFICIENT_PRIVILEGE = "42501"
 
 
 class FenceTable(Generic[HandleT]):
@@ -42,6 +44,7 @@ class FenceTable(Generic[HandleT]):
     def __init__(self, database: SqlDatabase, table: Table) -> None:
         self.database = database
         self._dialect = database.dialect.name
+        self._may_pipeline = database.dialect.driver == "psycopg"
         self._use(table)
 
     def _use(self, table: Table) -> None:
@@ -130,15 +133,16 @@ class FenceTable(Generic[HandleT]):
         return FoundRows(rows, cleaned_until, cursor)
 
     def identity(self, new: str) -> str:
-        key = key_values(MARKER_XID, "")
         limits = time_limits()
-        with self.transaction(limits, read_only=True, read_committed=True) as transaction:
-            rows = transaction.execute(self.sql.select_id, key).rows
+        rows = self._read_in_one_round_trip([self.sql.select_id], read_committed=True)
+        if rows is None:
+            with self.transaction(limits, read_only=True, read_committed=True) as transaction:
+                rows = transaction.execute(self.sql.select_id, {}).rows
         if not (rows and rows[0][0]):
             with self.transaction(limits, read_committed=True) as transaction:
                 transaction.execute(self.sql.mark_cleanup, {"before_us": 0})
-                transaction.execute(self.sql.set_id, {**key, "reason": new})
-                rows = transaction.execute(self.sql.select_id, key).rows
+                transaction.execute(self.sql.set_id, {**key_values(MARKER_XID, ""), "reason": new})
+                rows = transaction.execute(self.sql.select_id, {}).rows
                 transaction.commit()
         return str(rows[0][0])
 
@@ -148,14 +152,43 @@ class FenceTable(Generic[HandleT]):
         The write changes no row, so it causes no disk flush. The transaction keeps the
         application's isolation level, and therefore needs no more round trips than `identity`.
         """
-        rows: Sequence[Any] = ()
-        with (
-            self.transaction(time_limits(), read_only=True) as transaction,
-            transaction.backend.probing_write(transaction.send),
-        ):
-            rows = transaction.execute(self.sql.select_id, key_values(MARKER_XID, "")).rows
-            transaction.execute(self.sql.require_primary, {})
+        rows = self._read_in_one_round_trip([self.sql.select_id, self.sql.require_primary])
+        if rows is None:
+            with (
+                self.transaction(time_limits(), read_only=True) as transaction,
+                transaction.backend.probing_write(transaction.send),
+            ):
+                rows = transaction.execute(self.sql.select_id, {}).rows
+                transaction.execute(self.sql.require_primary, {})
         return str(rows[0][0]) if rows else ""
+
+    def _read_in_one_round_trip(
+        self, statements: Sequence[Executable], *, read_committed: bool = False
+    ) -> list[Any] | None:
+        """Run a transaction in a pipeline of psycopg, and return the rows of its first statement.
+
+        Returns None if the caller has to run the transaction. The statements have no parameters.
+
+        A service with less than one call per second reads its id for each call, which otherwise
+        takes four round trips. A query in autocommit mode would also suit other drivers, but it has
+        the database's default isolation level, and a proxy may send it to a replica.
+        """
+        if not (self._may_pipeline and self._has_schema) or self.database.has_begin_hooks:
+            return None
+        first = [SET_READ_COMMITTED] if read_committed else []
+        try:
+            with self.transaction(time_limits(), read_only=True) as transaction:
+                if transaction.driver.can_pipeline_transaction(transaction):
+                    texts = [*first, *(_text_of(one, transaction) for one in statements), "COMMIT"]
+                    results = transaction.send_together([(text, None) for text in texts])
+                    return results[len(first)].rows
+        except Exception as error:
+            # A pipeline bypasses the application's cursors, which may set a role.
+            if error_code(error) != _INSUFFICIENT_PRIVILEGE:
+                raise
+        # The next attempt would probably be wasted too.
+        self._may_pipeline = False
+        return None
 
     def _changed(self, transaction: SqlTransaction, query: InspectQuery) -> tuple[list[Any], str]:
         """Return the changed rows in the next range of the primary key, and the next cursor.
@@ -176,3 +209,9 @@ class FenceTable(Generic[HandleT]):
         if len(rows) == LISTED_ROWS_MAX:
             return rows, " ".join(rows[-1][:2])
         return rows, last if count == SCANNED_ROWS_MAX else ""
+
+
+def _text_of(statement: Executable, transaction: SqlTransaction) -> str:
+    """Return a statement without parameters as psycopg sends it, with single percent signs."""
+    text, _ = compiled(statement, transaction.dialect, transaction.schemas).bind({})
+    return text.replace("%%", "%")

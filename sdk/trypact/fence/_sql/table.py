@@ -85,8 +85,12 @@ class Statements:
         )
         self._define_cleanup(table)
         self.mark_cleanup = _mark_cleanup(table, dialect)
-        self.select_id = select(columns.reason).where(*by_key)
-        self.set_id = _update(table, (*by_key, columns.reason == literal_column("''")), "reason")
+        # Without parameters, so that a pipeline does not prepare it.
+        empty: ColumnElement[str] = literal_column("''")
+        self.select_id = select(columns.reason).where(
+            columns.xid == empty, columns.branch_id == empty
+        )
+        self.set_id = _update(table, (*by_key, columns.reason == empty), "reason")
         self._define_inspection(table)
 
     def _define_cleanup(self, table: Table) -> None:
