@@ -3,22 +3,26 @@
 import contextlib
 import json
 import sys
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
+from trypact._participant.calls.databases import ID_AGE_MAX_S
 
 from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
 from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import BenchmarkResults, Comparison, TransferLoad
-from tests.bench.transfer.loads import RELEASE_LOADS, describe, installed, title
+from tests.bench.transfer.loads import RELEASE_LOADS, USUAL, describe, installed, title
 from tests.bench.transfer.system import System
 from tests.support.language_services import run_tool
 from tests.support.repository import ROOT
 from tests.system.upgrade.last_release import environment_of, extract_release, last_release
 
 COUNTED_TRANSFERS = 60
+# Each of these follows a pause.
+SPARSE_TRANSFERS = 5
 # `python -m tests.bench`, without writing a gigabyte of WAL segments before each turn.
 _BENCH = """
 from tests.bench import __main__, processes
@@ -32,6 +36,9 @@ def release(plan: Plan) -> Iterator[Step]:
         if (single := replace(load, clients=1)).database != "mysql":
             yield _step(f"counts of {_name(single)}", 10.0, partial(counts, single))
         yield _step(f"CPU of {_name(load)}", 8.0 + 2.5 * plan.seconds, partial(_cpu, plan, load))
+    sparse = replace(USUAL, clients=1)
+    seconds = 10.0 + 2 * SPARSE_TRANSFERS * ID_AGE_MAX_S
+    yield _step(f"counts of {_sparse_name(sparse)}", seconds, partial(sparse_counts, sparse))
     yield from order(plan)
 
 
@@ -53,6 +60,26 @@ def counts(load: TransferLoad, processes: Processes, tree: Path) -> Iterator[Com
     for figure in seen[0][0]:
         released, now = (sorted(one[figure] for one in each)[len(each) // 10] for each in seen)
         yield Comparison(_name(load), figure, released, now, is_count=True)
+
+
+def sparse_counts(load: TransferLoad, processes: Processes, tree: Path) -> Iterator[Comparison]:
+    """Count the round trips of a transfer for which each bank has to read its fence id again.
+
+    Most shops have less than one order per second, and a closed loop hides this cost.
+    """
+    figure, least = "banks' round trips", []
+    for each in (tree, ROOT):
+        with contextlib.ExitStack() as stack:
+            system = System(processes, stack, tree=each, counted=True)
+            system.prepare(load, 0.0)
+            seen = []
+            for _ in range(SPARSE_TRANSFERS):
+                time.sleep(ID_AGE_MAX_S)  # noqa: TID251
+                seen.append(system.count(load)[figure])
+            system.audit(load)
+        least.append(min(seen))
+    released, now = least
+    yield Comparison(_sparse_name(load), figure, released, now, is_count=True)
 
 
 def _cpu(plan: Plan, load: TransferLoad, processes: Processes, tree: Path) -> Iterator[Comparison]:
@@ -88,6 +115,10 @@ def _cpu_rounds(name: str, turns: list[list[float]]) -> list[Comparison]:
 
 def _name(load: TransferLoad) -> str:
     return f"{title(load)}, {describe(load)}"
+
+
+def _sparse_name(load: TransferLoad) -> str:
+    return f"{_name(load)}, after a pause of {ID_AGE_MAX_S:g} s"
 
 
 def _step(

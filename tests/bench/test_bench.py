@@ -366,6 +366,7 @@ def test_release_compares_a_transfer_and_an_order_with_the_last_release(
 ) -> None:
     monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
     monkeypatch.setattr(release, "COUNTED_TRANSFERS", 10)
+    monkeypatch.setattr(release, "SPARSE_TRANSFERS", 2)
     monkeypatch.setattr(release, "RELEASE_LOADS", [USUAL])
     for step in release.release(TINY):
         step.run(processes, collected)

@@ -6,6 +6,7 @@ With a port, it is called over HTTP. This module also runs with the SDK of the l
 """
 
 import logging
+import os
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -150,7 +151,10 @@ def blocking_fence(url: str) -> SqlAlchemyFence:
     if url.startswith("mysql:"):
         url = url.replace("mysql:", "mysql+pymysql:")
         return SqlAlchemyFence(create_engine(url, pool_size=8, isolation_level="READ COMMITTED"))
-    return SqlAlchemyFence(postgresql_engine(url))
+    # The pool tests each idle connection that it hands out. In the default order, the number of
+    # these round trips would depend on how many connections a bank happened to open at startup.
+    is_counted = bool(os.environ.get("BANK_IS_COUNTED"))
+    return SqlAlchemyFence(postgresql_engine(url, pool_use_lifo=is_counted))
 
 
 def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: str) -> None:

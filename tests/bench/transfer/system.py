@@ -261,9 +261,12 @@ class System(Deployment):
         else:
             command = self._python(f"{__package__}.bank", name)
             command += [load.handler, side, name, url, self._address, port]
-        form = "batch" if load.batches else "plain"
+        variables = {
+            "BANK_HANDLERS": "batch" if load.batches else "plain",
+            "BANK_IS_COUNTED": "1" if self._counted else "",
+        }
         for _ in range(load.instances):
-            bank.instances.append(self._start(*command, secret=secret, BANK_HANDLERS=form))
+            bank.instances.append(self._start(*command, secret=secret, **variables))
         if load.reference:
             register(self._address, _address_of(bank.instances[0]), [name], verb="move")
         return bank
