@@ -461,7 +461,8 @@ async def test_oversized_result_fails_a_try_but_does_not_block_a_step_after_the_
     library: Participants, client: trypact.Client
 ) -> None:
     oversized = {"value": "x" * RESULT_BYTES_MAX, "table": "unused"}
-    with pytest.raises(trypact.TransactionFailed, match=r"65538 bytes.* at most 65536"):
+    sizes = r"65538 bytes.* at most 65536|at most 65536 bytes, got 65538"
+    with pytest.raises(trypact.TransactionFailed, match=sizes):
         await run(client, tcc("library.store_result", oversized))
     if library.column == GRPC:
         return
