@@ -46,7 +46,9 @@ async def test_branches_page_faster_checkout_returns_without_any_confirm(
     rows: SqlAlchemyFence,
 ) -> None:
     (ordering,) = fragments("docs/how-to/branch-kinds.md", "Faster checkouts")
-    stock, wallet = (trypact.Participant(name, fence=rows) for name in ("stock", "wallet"))
+    stock, wallet, orders = (
+        trypact.Participant(name, fence=rows) for name in ("stock", "wallet", "orders")
+    )
     seen: list[str] = []
 
     class Step:
@@ -62,10 +64,13 @@ async def test_branches_page_faster_checkout_returns_without_any_confirm(
     wallet.tcc("pay")(Reservation)  # for initiators that have not changed yet
     wallet.saga("pay")(Step)
 
-    async with Environment([stock, wallet]) as env:
-        names = {**NAMES, "client": env}
+    def store(tx: trypact.Outcome, connection: Connection) -> int:
+        return 17
+
+    async with Environment([stock, wallet, orders], participant=orders) as env:
+        names = {**NAMES, "client": env, "store": store}
         await run(ordering, names)
-        assert names["outcome"].state == "confirming"
+        assert (names["outcome"].state, names["outcome"].value) == ("confirming", 17)
         await env.run_until_idle()
 
         assert (await env.get("order-17")).state == "confirmed"
