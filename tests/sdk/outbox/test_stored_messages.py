@@ -282,7 +282,7 @@ async def test_message_is_dead_until_retried_when_another_topic_has_its_id(
         assert rows.pop("17").state == first_state
         (dead,) = rows.values()
         assert dead.state == State.DEAD
-        assert "a message of pay has its id '17'" in dead.last_error
+        assert "a message of pay has the same id '17'" in dead.last_error
 
         service.broken.clear()
         with shop.engine.begin() as connection:

@@ -189,7 +189,7 @@ async def test_conformance_command_names_a_failing_probe(address: str) -> None:
     )
 
     assert ran.code == 1
-    assert "--probe failed: echo oh no; false" in ran.error
+    assert "the --probe command failed: echo oh no; false" in ran.error
     assert "oh no" in ran.error
 
 
