@@ -31,7 +31,8 @@ READABLE: list[tuple[bytes | None, dict[str, bytes]]] = [
     (b"odd headers", {"event": b"b", "binary": b"\x80", "long": b"x" * 9_000, "empty": b""}),
     (b"\xff" * PAYLOAD_BYTES_MAX, {"event": b"x" * 64}),
 ]
-NO_ID = "the message has no id"
+# On RabbitMQ, the subscription falls back to the record's own id, which is a space in this test.
+NO_ID = "the message has no id|id must not start or end with a space"
 # (body, headers, a pattern of the reason). Some brokers drop an empty or binary header.
 UNREADABLE: list[tuple[bytes | None, dict[str, bytes], str]] = [
     (b"equal records", {}, NO_ID),
