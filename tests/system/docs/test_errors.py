@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 import trypact_coordinator
-from trypact import Decision, Outcome, State
+from trypact import BranchOutcome, BranchState, Decision, Outcome, State
 from trypact import errors as sdk_errors
 from trypact._call import IncomingCall, Refused
+from trypact._client.outcome import describe_progress
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.answers import _error
 from trypact._participant.handlers.actions import Actions
@@ -33,6 +34,8 @@ from trypact_coordinator.transport import wire
 from tests.support.harness import MESSAGE, Harness, branch, refused, run_harness
 from tests.support.repository import ROOT
 
+TRYING = BranchOutcome("reserve", Kind.TCC, "inventory.reserve", BranchState.TRYING)
+UNDECIDED = Outcome("order-17", "order", State.TRYING, Decision.UNDECIDED, branches=(TRYING,))
 # Errors that services return to their callers.
 SERVICE_ERRORS: dict[str, sdk_errors.TrypactError] = {
     "TRANSACTION_CANCELLED": sdk_errors.TransactionCancelled(
@@ -51,7 +54,9 @@ SERVICE_ERRORS: dict[str, sdk_errors.TrypactError] = {
     "BRANCH_REFUSED": sdk_errors.BranchRefused(
         "order-17", "Reserve/reserve", "inventory.reserve", "out_of_stock"
     ),
-    "OUTCOME_UNKNOWN": sdk_errors.OutcomeUnknown("order-17", "it did not answer within 30 s"),
+    "OUTCOME_UNKNOWN": sdk_errors.OutcomeUnknown(
+        "order-17", describe_progress(UNDECIDED, "after 30 s"), UNDECIDED
+    ),
     "COORDINATOR_UNAVAILABLE": sdk_errors.CoordinatorUnavailable(
         "the coordinator at 127.0.0.1:7000 does not answer (connection refused)"
     ),
