@@ -21,6 +21,7 @@ import java.util.spi.ToolProvider;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
+import trypact.internal.ClientLink;
 
 /** Guards the dependencies between the packages, the public API and its Javadoc. */
 class StructureTest {
@@ -70,9 +71,17 @@ class StructureTest {
             .map(JavaClass::getName)
             .sorted();
     String listing =
-        run("javap", names, "-protected", "-constants").replaceAll("Compiled from .*\\R", "");
+        run("javap", names, "-protected", "-constants")
+            .replaceAll("Compiled from .*\\R", "")
+            // The client inherits no member from this class, so it is no part of the API.
+            .replace(" extends " + ClientLink.Holder.class.getName(), "");
     Files.writeString(Path.of("target/api.txt"), listing);
 
+    assertEquals(0, ClientLink.Holder.class.getDeclaredMethods().length);
+    assertEquals(
+        List.of(),
+        listing.lines().filter(line -> line.contains("trypact.internal")).toList(),
+        "the public API must not name an internal type");
     assertIterableEquals(
         Files.readAllLines(Path.of("api.txt")),
         listing.lines().toList(),

@@ -105,13 +105,6 @@ public final class OutgoingCall {
   }
 
   /**
-   * Whether {@link #attempt} binds a transaction to its thread, as it does even for {@link #none}.
-   */
-  public boolean bindsTransaction() {
-    return scope.transaction() != null;
-  }
-
-  /**
    * Runs the code that sends one request, in the call's transaction even on another thread. Each
    * attempt retries the same call, which then needs a status again. If the code throws after a
    * successful status, the call has no response, because the application sees an error.

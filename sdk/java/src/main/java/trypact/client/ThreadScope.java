@@ -1,6 +1,7 @@
 package trypact.client;
 
 import trypact.internal.Bound;
+import trypact.internal.CurrentScope;
 import trypact.internal.Span;
 
 /**
@@ -16,23 +17,28 @@ record ThreadScope(
     String traceParent,
     ExplicitId explicitId,
     boolean isOptional,
-    OutgoingCall enclosingCall) {
+    OutgoingCall enclosingCall)
+    implements CurrentScope {
 
   private static final ThreadScope NONE = new ThreadScope(null, false, null);
-  private static final ThreadLocal<ThreadScope> CURRENT = ThreadLocal.withInitial(() -> NONE);
 
   ThreadScope(ActiveTransaction transaction, boolean isHandler, String traceParent) {
     this(transaction, isHandler, traceParent, null, false, null);
   }
 
   static ThreadScope get() {
-    return CURRENT.get();
+    return OF_THREAD.get() instanceof ThreadScope scope ? scope : NONE;
+  }
+
+  @Override
+  public boolean hasTransaction() {
+    return transaction != null;
   }
 
   Bound bind() {
     ThreadScope previous = get();
-    CURRENT.set(this);
-    return previous == NONE ? CURRENT::remove : () -> CURRENT.set(previous);
+    OF_THREAD.set(this);
+    return previous == NONE ? OF_THREAD::remove : () -> OF_THREAD.set(previous);
   }
 
   /** Binds this scope together with a span. */

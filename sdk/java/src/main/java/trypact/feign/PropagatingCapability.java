@@ -25,6 +25,7 @@ import org.springframework.core.annotation.Order;
 import trypact.client.OutgoingCall;
 import trypact.client.Services;
 import trypact.client.Transaction;
+import trypact.internal.CurrentScope;
 import trypact.internal.http.BodyWatcher;
 
 /**
@@ -92,8 +93,9 @@ public final class PropagatingCapability implements Capability {
             begin(target, method, arguments)
                 .run(
                     call -> {
+                      // Even a call that carries no transaction binds it during its attempts.
                       InvocationHandler handler =
-                          call.bindsTransaction()
+                          CurrentScope.threadHasTransaction()
                               ? factory.create(target, withAttempts(call, methods, method))
                               : plain;
                       return handler.invoke(proxy, method, arguments);

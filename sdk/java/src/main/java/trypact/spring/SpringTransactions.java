@@ -13,6 +13,7 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
+import trypact.internal.GuardedManager;
 import trypact.internal.jdbc.Router;
 import trypact.participant.Envelope;
 import trypact.participant.LocalTransactions;
@@ -50,7 +51,7 @@ public final class SpringTransactions implements LocalTransactions {
       PlatformTransactionManager manager,
       DataSource database,
       Function<Envelope, TransactionDefinition> definitions) {
-    if (!(manager instanceof TransactionGuard.Guarded)) {
+    if (!(manager instanceof GuardedManager)) {
       throw new IllegalArgumentException(
           "Spring would ignore the attributes of @Transactional in handlers; without Spring Boot,"
               + " add @Import(TransactionGuard.class) to a configuration class");

@@ -5,6 +5,7 @@ import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.core.PriorityOrdered;
 import org.springframework.transaction.PlatformTransactionManager;
+import trypact.internal.GuardedManager;
 
 /**
  * Shows {@link SpringTransactions} which transactions a handler requests, because Spring silently
@@ -15,16 +16,13 @@ import org.springframework.transaction.PlatformTransactionManager;
  * handlers. Spring's own {@code validateExistingTransaction} would affect the whole application.
  */
 public final class TransactionGuard implements BeanPostProcessor, PriorityOrdered {
-  /** Marks the proxies. */
-  public interface Guarded {}
-
   /** Returns the proxy for a manager that is not a bean. All code must then use this proxy. */
   public static PlatformTransactionManager of(PlatformTransactionManager manager) {
-    if (manager instanceof Guarded) {
+    if (manager instanceof GuardedManager) {
       return manager;
     }
     var proxy = new ProxyFactory(manager);
-    proxy.addInterface(Guarded.class);
+    proxy.addInterface(GuardedManager.class);
     proxy.addAdvice((MethodInterceptor) SpringScope::intercept);
     return (PlatformTransactionManager) proxy.getProxy();
   }
