@@ -20,11 +20,13 @@ install() {
     "$root/.venv/bin/uv" pip install --quiet --python venv "$@"
 }
 
-# An installed package must have exactly the files of its sources, including SQL and templates.
+# An installed package must have exactly the files of its sources, including SQL and templates,
+# and its license.
 compare() {
     for package; do
         diff -r -x __pycache__ "$root/$package" venv/lib/*/site-packages/"${package#*/}"
     done
+    diff "$root/LICENSE" venv/lib/*/site-packages/"${1#*/}"-*.dist-info/licenses/LICENSE
 }
 
 quick_start() {

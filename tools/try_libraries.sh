@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Adds the libraries for Go, Java and TypeScript to empty projects, which have no path into the
 # checkout. Each project calls a coordinator, and must find the fence's SQL in its library.
+# Each library must also contain the license.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root="$PWD"
@@ -55,6 +56,7 @@ go mod init example 2>/dev/null
 go mod edit -require trypact.example/trypact@v0.0.0 -replace trypact.example/trypact=../module
 go run . >printed.sql
 compare "$(go list -f '{{.Dir}}' trypact.example/trypact)/sql"
+diff "$root/LICENSE" ../module/LICENSE
 
 project TypeScript
 cat >main.mjs <<'END'
@@ -71,6 +73,7 @@ npm install --silent --no-audit ../trypact.tgz
 node main.mjs >printed.sql
 test -f node_modules/trypact/dist/src/index.d.ts
 compare node_modules/trypact/sql
+diff "$root/LICENSE" node_modules/trypact/LICENSE
 
 project Java
 cat >Main.java <<'END'
@@ -100,13 +103,14 @@ cat >pom.xml <<'END'
   </dependencies>
 </project>
 END
-jar -xf ../trypact.jar trypact/sql META-INF/maven
+jar -xf ../trypact.jar trypact/sql META-INF/LICENSE META-INF/maven
 mvn -q -B org.apache.maven.plugins:maven-install-plugin:3.2.0:install-file \
     -Dfile=../trypact.jar -Dversion=0-dist \
     -DpomFile=META-INF/maven/trypact/trypact/pom.xml
 mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies
 java -cp 'target/dependency/*' Main.java >printed.sql
 compare trypact/sql
+diff "$root/LICENSE" META-INF/LICENSE
 jar -xf "$sources" trypact/client/Client.java
 jar -xf "${sources%-sources.jar}-javadoc.jar" trypact/client/Client.html
 test -s trypact/client/Client.java
