@@ -9,6 +9,7 @@ from trypact._protocol.admin_socket import local_socket
 from trypact._protocol.command_group import CommandGroup
 from trypact._protocol.durations import write_ms
 from trypact.v1 import access_pb2, admin_pb2, registry_pb2
+from trypact.v1.transaction_pb2 import FAILURE_NO_INSTANCE
 
 from trypact_coordinator.cli.connection import (
     call_once,
@@ -233,7 +234,7 @@ def ping(name: str, output: Format, server: str, timeout: int) -> None:
     columns: list[Column] = [
         ("INSTANCE", lambda row: row.instance),
         ("ENDPOINT", lambda row: row.endpoint),
-        ("ROUND TRIP", lambda row: f"{row.round_trip_us / 1_000:.1f}ms"),
+        ("ROUND TRIP", _round_trip),
         ("STATUS", lambda row: row.status),
     ]
     pings = response.pings
@@ -242,9 +243,14 @@ def ping(name: str, output: Format, server: str, timeout: int) -> None:
     if failing:
         raise CommandError(
             f"{len(failing)} of {len(pings)} instances of {name} are not serving",
-            ", ".join(row.instance for row in failing),
+            "; ".join(sorted({row.status for row in failing})),
             "; ".join(sorted({row.remedy or "see their logs" for row in failing})),
         )
+
+
+def _round_trip(row: Any) -> str:
+    # The coordinator sends no request to an instance that is not live.
+    return "-" if row.failure == FAILURE_NO_INSTANCE else f"{row.round_trip_us / 1_000:.1f}ms"
 
 
 @participant.command()

@@ -171,6 +171,21 @@ async def test_ping_omits_a_lapsed_instance_after_a_restart_on_a_new_port(tmp_pa
         assert len(await states(site)) == 2
 
 
+async def test_ping_shows_the_cause_and_no_round_trip_of_a_lapsed_instance(tmp_path: Path) -> None:
+    url = f"http://127.0.0.1:{free_port()}/trypact"
+    async with with_http(tmp_path, heartbeat_timeout_ms="1s") as site:
+        await send(site, "PUT", "1-a", url=url, actions=ACTIONS)
+
+        async def has_lapsed() -> bool:
+            return list((await states(site)).values()) == ["lapsed"]
+
+        await until(has_lapsed, period_s=0.1)
+        ping = await site.command("participant ping limits", code=1)
+
+    assert ping.out.splitlines()[1].split()[1:3] == [url, "-"]
+    assert "\ncause: lapsed, deregistered or revoked\n" in ping.err
+
+
 async def test_ping_and_explanation_name_a_remedy_for_http(site: Deployment) -> None:
     remedy = "give it a certificate, or correct the port in its URL"
     async with Service() as plain:
