@@ -308,6 +308,15 @@ def assert_rows_agree(databases: dict[str, str], confirmed: set[int]) -> None:
     assert balance == [(OPENING_CENTS - pieces * PRICE_CENTS,)]
 
 
+def assert_order_needs_an_id(port: int) -> None:
+    """Assert that the example rejects the orders that would all share one idempotency key."""
+    order = {"user": "ada", "item": "tea", "count": 1}
+    for no_id in ({}, {"id": None}, {"id": ""}, {"id": 0}):
+        url = f"http://127.0.0.1:{port}/orders"
+        response = httpx.post(url, json=order | no_id, timeout=RECOVERY_SECONDS_MAX)
+        assert response.status_code == 400, (no_id, response.text)
+
+
 def assert_restart_cancels_no_order(
     buyers: Buyers, end: Callable[[], None], start: Callable[[], None]
 ) -> None:
@@ -333,6 +342,7 @@ def test_dubbo_example_cancels_no_order_when_each_instance_is_stopped_and_killed
 ) -> None:
     execute(databases["storage"], f"UPDATE stock SET free = {OPENING_STOCK}")
     execute(databases["account"], f"UPDATE account SET cents = {OPENING_CENTS}")
+    assert_order_needs_an_id(instances["order"][0].port)
     buyers = Buyers([instance.port for instance in instances["order"]])
     all_instances = list(itertools.chain(*instances.values()))
     with closing(buyers):

@@ -3,7 +3,7 @@ package shop.order;
 /** The caller chooses the id, so that a duplicate request places no second order. */
 record Order(long id, String user, String item, int count) {
   Order {
-    // A missing id is read as 0, so all later orders without one would be duplicates of the first.
+    // Jackson 2 reads a missing id as 0, which would give all such orders the same key.
     if (id <= 0) {
       throw new IllegalArgumentException("an order needs a positive id, got " + id);
     }
