@@ -17,6 +17,8 @@ Outcome = tuple[str, list[str]]
 SAVED: Outcome = ("ok", ["try 5"])
 FAILED: Outcome = ("handler_failed", [])
 GIVEN_UP: Outcome = ("GIVEN_UP", [])
+# No journal has these transactions, so `trypact reconcile` would report them as lost.
+XID_PREFIX = "direct-"
 REJECTED_COMMIT = """DO $$ BEGIN
   CREATE TEMP TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
   INSERT INTO once VALUES (1), (1);
@@ -45,7 +47,7 @@ class Pivot:
         self._library = library
         self._action = StockAction(route or library.target, "library.save", library.url)
         self._payload = {"cents": 5, **payload}
-        self._xid = new_xid()
+        self._xid = XID_PREFIX + new_xid()
 
     async def call(self, attempt: int, **fields: Any) -> Outcome:
         """Send a Try. Its answer is "ok", "retry", or the code of an error or a failed refusal."""

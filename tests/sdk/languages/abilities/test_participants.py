@@ -784,6 +784,8 @@ async def test_call_has_no_effect_when_its_name_has_the_database_of_another_tena
 async def test_reconcile_repeats_only_the_lost_calls(
     library: Participants, client: trypact.Client
 ) -> None:
+    # The tests of local pivots share the service, and may have run first.
+    execute(library.url, f"DELETE FROM trypact_fence WHERE xid LIKE '{local_pivots.XID_PREFIX}%'")
     await library.add_tenants("a", "b")
     library.control("move", tenant="restored", name="b")
     kept, lost = await debit(client, "a"), await debit(client, "restored")
