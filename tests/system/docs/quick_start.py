@@ -8,26 +8,28 @@ from contextlib import contextmanager
 
 import trypact
 
-from tests.support.pages import sections
+from tests.support.pages import Block, sections
 from tests.support.sandbox import Sandbox
 from tests.support.servers.process import ServerProcess, free_port
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 README = sections("README.md")
-*SET_UP, ORDERS, RESPONSES, QUERIES, ROWS = README["Quick start"]
+*SET_UP, ORDERS, _, QUERIES, _ = README["Quick start"]
 FIRST_ORDER, _, REFUSED_ORDER = ORDERS.text.splitlines()
 
 
 class QuickStart:
-    """The four processes of the quick start, on free ports."""
+    """The four processes of a quick start, by default the current one, on free ports."""
 
-    def __init__(self, sandbox: Sandbox) -> None:
+    def __init__(self, sandbox: Sandbox, blocks: list[Block] = README["Quick start"]) -> None:
+        *self._set_up, self._orders, self._responses, self._queries, self._rows = blocks
+        self.first_order = self._orders.text.splitlines()[0]
         self.processes: dict[str, ServerProcess] = {}
         self._sandbox = sandbox
         self._port = str(free_port())
 
     def start(self) -> None:
-        commands = "".join(block.text for block in SET_UP).replace("8081", self._port)
+        commands = "".join(block.text for block in self._set_up).replace("8081", self._port)
         dev, stock, wallet, orders = re.findall(r"(?m)^(.*) &$", commands)
         assert dev == "trypact dev"
         self.processes = {
@@ -59,9 +61,9 @@ class QuickStart:
         wait_until(lambda: not self.run("trypact tx list --open -o ids"), seconds_max=seconds)
 
     def check_output(self) -> None:
-        assert self.run(ORDERS.text) == RESPONSES.text
+        assert self.run(self._orders.text) == self._responses.text
         self.wait_until_closed()
-        assert self.run(QUERIES.text) == ROWS.text
+        assert self.run(self._queries.text) == self._rows.text
 
     @contextmanager
     def in_background(self, order: str) -> Iterator[None]:
