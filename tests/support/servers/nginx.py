@@ -2,8 +2,8 @@
 
 import os
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from tests.support.servers.process import start_on_port
@@ -24,6 +24,7 @@ http {{
     fastcgi_temp_path fastcgi;
     uwsgi_temp_path uwsgi;
     scgi_temp_path scgi;
+    {upstream}
     server {{
         listen 127.0.0.1:{port} {listen};
         {directives}
@@ -35,12 +36,15 @@ _READY = r"using the \S+ event method"
 
 
 @contextmanager
-def nginx(directives: str, certificate: tuple[Path, Path] | None = None) -> Iterator[str]:
+def nginx(
+    directives: str, certificate: tuple[Path, Path] | None = None, upstream: str = ""
+) -> Iterator[str]:
     """Run nginx for the duration of the block; yield its URL, without a path.
 
     Args:
         directives: of its `server` block, such as `location / { proxy_pass http://HOST:PORT; }`.
         certificate: the files of a certificate for `localhost` and of its key, to serve HTTPS.
+        upstream: an `upstream` block.
     """
     (binary,) = require("nginx")
     if certificate:
@@ -56,6 +60,7 @@ def nginx(directives: str, certificate: tuple[Path, Path] | None = None) -> Iter
                     port=port,
                     listen="ssl" if certificate else "",
                     directives=directives,
+                    upstream=upstream,
                 )
             )
             return [binary, "-e", "stderr", "-p", folder, "-c", path]
@@ -65,3 +70,11 @@ def nginx(directives: str, certificate: tuple[Path, Path] | None = None) -> Iter
             yield f"https://localhost:{port}" if certificate else f"http://127.0.0.1:{port}"
         finally:
             process.kill()
+
+
+def load_balancer(addresses: Iterable[str]) -> AbstractContextManager[str]:
+    """Run nginx in front of HTTP servers, each given as HOST:PORT."""
+    servers = " ".join(f"server {address};" for address in addresses)
+    # A coordinator without tokens rejects other host names, such as that of the upstream.
+    location = "location / { proxy_pass http://servers; proxy_set_header Host $host; }"
+    return nginx(location, upstream=f"upstream servers {{ {servers} }}")

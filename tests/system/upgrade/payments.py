@@ -1,4 +1,8 @@
-"""Payments through the services of `services.py`, and through a participant on the SQL routines."""
+"""Payments through five services, and the rows that they must leave.
+
+Three services are those of `services.py`. `bank` has batch handlers in Go, and `limits` calls the
+SQL routines at a fixed URL.
+"""
 
 import asyncio
 import contextlib
@@ -6,29 +10,54 @@ import json
 import sys
 import threading
 from collections import Counter
-from collections.abc import AsyncIterator
-from dataclasses import asdict
+from collections.abc import AsyncIterator, Iterable, Mapping
+from dataclasses import asdict, dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 
 from standardwebhooks import Webhook, WebhookVerificationError
 
+from tests.sdk.languages import builds
 from tests.support.language_services import SECRET
 from tests.support.routines import DatabaseError, Session
 from tests.support.servers.process import ServerProcess, free_port
 from tests.support.servers.sql import execute
+from tests.support.waiting import until
 from tests.system.cluster.load import Load
 from tests.system.upgrade import services
 from tests.system.upgrade.last_release import environment_of
 from tests.system.upgrade.services import Payment
 
+SERVICES = ("limits", "ledger", "bank", "wallet", "orders")
 TOTAL = 1_000_000
 FROZEN_ACCOUNT = 0
-_BUYERS = 3
-_PAUSE_S = 0.2
-_REFUSED_EACH = 4
-_ACCOUNTS = "CREATE TABLE accounts (id INT PRIMARY KEY, free INT, held INT, frozen BOOLEAN)"
-_ENTRIES = "CREATE TABLE entries (payment VARCHAR(32), kind VARCHAR(8), cents INT)"
+_BUYERS = 12
+_ACCOUNTS = range(_BUYERS + 1)
+# The changes of a payment for which the ledger, the bank and the wallet refuse it.
+_REFUSALS: dict[str, dict[str, Any]] = {
+    "no_amount": {"cents": 0},
+    "no_money": {"fee": TOTAL + 1},
+    "no_funds": {"cents": TOTAL + 1},
+}
+_ENTRIES = "CREATE TABLE entries (payment VARCHAR(32), kind VARCHAR(8), cents INT, calls INT)"
+_TABLES = {
+    "limits": [_ENTRIES],
+    "ledger": [_ENTRIES],
+    "bank": [
+        "CREATE TABLE entry (xid TEXT, branch TEXT, operation TEXT, calls INT)",
+        "CREATE TABLE account (id INT PRIMARY KEY, free INT, held INT)",
+        *(f"INSERT INTO account VALUES ({account}, {TOTAL}, 0)" for account in _ACCOUNTS),
+    ],
+    "wallet": [
+        "CREATE TABLE accounts (id INT PRIMARY KEY, free INT, held INT, frozen BOOLEAN)",
+        *(f"INSERT INTO accounts VALUES ({account}, {TOTAL}, 0, FALSE)" for account in _ACCOUNTS),
+    ],
+}
+_COUNT_BATCHED = {
+    "ledger": "SELECT count(*) FROM entries WHERE calls > 1",
+    "bank": "SELECT count(*) FROM entry WHERE calls > 1",
+}
 
 
 def _serve_limits(database: str) -> ThreadingHTTPServer:
@@ -44,8 +73,8 @@ def _serve_limits(database: str) -> ThreadingHTTPServer:
                 return
 
             def enter() -> tuple[str, None]:
-                values = (call["xid"], call["operation"], call["payload"]["cents"])
-                session.execute("INSERT INTO entries VALUES (%s, %s, %s)", *values)
+                values = (call["payload"]["key"], call["operation"], call["payload"]["cents"])
+                session.execute("INSERT INTO entries VALUES (%s, %s, %s, 1)", *values)
                 return "ok", None
 
             with contextlib.closing(Session(database)) as session:
@@ -68,89 +97,183 @@ def _serve_limits(database: str) -> ThreadingHTTPServer:
     return server
 
 
-class Payments(Load):
-    """Payments that are sent only once, so that each error of a request fails the test.
+@dataclass(frozen=True)
+class Answered:
+    """A payment with the response of the order service.
 
-    Args:
-        coordinators: their addresses, separated by commas.
-        bank: the URL of an empty database for this participant.
-        ledger: likewise.
-        limits: likewise.
+    Attributes:
+        order: the id of the stored order, or None if it has none.
+        refusal: the reason of its cancellation, or "" if it is confirmed.
+        is_reminded: whether its reminder is delivered after a Confirm.
     """
 
-    def __init__(self, coordinators: str, bank: str, ledger: str, limits: str) -> None:
+    payment: Payment
+    xid: str
+    order: int | None = None
+    refusal: str = ""
+    is_reminded: bool = True
+
+    def operations(self, service: str) -> list[str]:
+        """Return the operations that must have had an effect at `limits`, `ledger` or `bank`."""
+        if self.refusal:
+            refusing = {"no_amount": "ledger", "no_money": "bank", "no_funds": "wallet"}
+            was_tried = SERVICES.index(service) < SERVICES.index(refusing[self.refusal])
+            return ["try", "cancel"] if was_tried else []
+        reminders = ["remind"] if self.is_reminded else []
+        return {
+            "limits": ["try"],
+            "ledger": ["try", "confirm", "receipt", *reminders],
+            "bank": ["try", "confirm"],
+        }[service]
+
+
+class Payments(Load):
+    """Payments that are never retried, so that each error of a request fails the test.
+
+    Args:
+        coordinators: their gRPC addresses, separated by commas.
+        coordinators_url: the URL of a load balancer in front of their HTTP addresses.
+        databases: the URL of an empty database for each of `SERVICES`.
+        folder: receives the compiled programs.
+    """
+
+    def __init__(
+        self, coordinators: str, coordinators_url: str, databases: Mapping[str, str], folder: Path
+    ) -> None:
         super().__init__(_BUYERS)
-        self._coordinators = coordinators
-        self.bank, self.ledger, self.limits = bank, ledger, limits
+        self._coordinators, self._coordinators_url = coordinators, coordinators_url
+        self._folder = folder
+        self.databases = databases
         self.limits_url = ""
-        self.sent: list[Payment] = []
-        # The payments that must have no reminder.
-        self.unreminded: set[str] = set()
-        self._instances: list[ServerProcess] = []
-        self._port = 0
+        self.answered: list[Answered] = []
+        self._processes: list[ServerProcess] = []
+        # The latest instance of each service, and the ports of the order services that get orders.
+        self._instances: dict[str, ServerProcess] = {}
+        self._order_ports: list[int] = []
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        execute(self.bank, _ACCOUNTS)
-        for account in range(_BUYERS + 1):
-            execute(self.bank, f"INSERT INTO accounts VALUES ({account}, {TOTAL}, 0, FALSE)")
-        for database in (self.ledger, self.limits):
-            execute(database, _ENTRIES)
-        with _serve_limits(self.limits) as limits:
+        for service, statements in _TABLES.items():
+            for statement in statements:
+                execute(self.databases[service], statement)
+        with _serve_limits(self.databases["limits"]) as limits:
             self.limits_url = f"http://127.0.0.1:{limits.server_port}"
             try:
                 yield
             finally:
                 limits.shutdown()
-                for instance in self._instances:
-                    instance.kill()
+                for process in self._processes:
+                    process.kill()
 
-    async def deploy(self, tree: Path) -> None:
-        """Start the Python services with the SDK of a tree, and then stop their former instance."""
-        port = free_port()
-        arguments = (self._coordinators, self.bank, self.ledger, str(port))
-        new = ServerProcess([sys.executable, services.__file__, *arguments], environment_of(tree))
-        self._instances.append(new)
-        await asyncio.to_thread(new.wait_for, f"serving with {tree}/sdk")
-        self._port = port
-        if len(self._instances) > 1:
+    async def start(self, service: str, tree: Path) -> None:
+        """Start an instance with the library of a tree, and wait until it is registered."""
+        port, database = free_port(), self.databases[service]
+        if service == "bank":
+            program = await asyncio.to_thread(self._build_bank, tree)
+            variables = {"TRYPACT_URL": self._coordinators_url, "DATABASE_URL": database}
+            process = ServerProcess([program], {**variables, "PORT": str(port)})
+            ready = "is registered"
+        else:
+            arguments = (services.__file__, service, self._coordinators, database, str(port))
+            process = ServerProcess([sys.executable, *arguments], environment_of(tree))
+            ready = f"serving with {tree}/sdk"
+        self._processes.append(process)
+        self._instances[service] = process
+        await asyncio.to_thread(process.wait_for, ready)
+        if service == "orders":
+            self._order_ports.append(port)
+
+    def _build_bank(self, tree: Path) -> Path:
+        """Compile today's source, whose imports Go resolves in the module of the given tree."""
+        program = self._folder / f"bank-{len(self._processes)}"
+        source = builds.GO_LIBRARY / "integration/batchbank/main.go"
+        builds.go(tree / "sdk/go/integration", "build", "-o", str(program), str(source))
+        return program
+
+    async def replace(self, service: str, tree: Path) -> None:
+        """Start an instance, let it serve beside the former instance, and then stop the former."""
+        former = self._instances[service]
+        await self.start(service, tree)
+        await self.progress()
+        if service == "orders":
+            del self._order_ports[0]
             await self.progress()
-            assert await asyncio.to_thread(self._instances[-2].stop) == 0
-            await self.progress()
+        assert await asyncio.to_thread(former.stop) == 0
+        await self.progress()
+
+    async def wait_for_batches(self) -> None:
+        """Wait until the running instances in Python and Go have each committed a batch."""
+
+        def count(service: str) -> int:
+            return int(execute(self.databases[service], _COUNT_BATCHED[service])[0][0])
+
+        before = {service: count(service) for service in _COUNT_BATCHED}
+        await until(lambda: all(count(each) > before[each] for each in before), period_s=0.2)
 
     async def order(self, buyer: int, number: int) -> None:
-        cents = number if number % _REFUSED_EACH else TOTAL + 1
-        await self.pay(Payment(f"pay-{buyer}-{number}", buyer, cents))
-        await self.pause(_PAUSE_S)
+        """Pay once. While two order services run, the requests of one key go to both."""
+        payment = Payment(f"pay-{buyer}-{number}", buyer, number)
+        first, last = self._order_ports[0], self._order_ports[-1]
+        if number % 2:
+            first, last = last, first
+        if (buyer + number) % 3 == 0:
+            # The key's second attempt follows a refusal at once.
+            reason = list(_REFUSALS)[buyer % len(_REFUSALS)]
+            refused = await _send(replace(payment, **_REFUSALS[reason]), first)
+            assert refused.refusal == reason, refused
+            self.answered.append(refused)
+        # A double click.
+        paid, duplicate = await asyncio.gather(_send(payment, last), _send(payment, first))
+        assert paid.order is not None, paid
+        assert duplicate == paid
+        self.answered.append(paid)
 
-    async def pay(self, payment: Payment) -> None:
-        """Send a payment, which only a lack of funds may cancel."""
-        self.sent.append(payment)
-        reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
-        with contextlib.closing(writer):
-            writer.write(f"{json.dumps(asdict(payment))}\n".encode())
-            outcome = (await reader.read()).decode()
-        assert outcome == ("no_funds" if payment.cents > TOTAL else "confirmed"), (payment, outcome)
+    async def pay(self, payment: Payment, *, is_reminded: bool = True) -> None:
+        """Send a payment that must succeed."""
+        paid = await _send(payment, self._order_ports[-1])
+        assert paid.order is not None, paid
+        self.answered.append(replace(paid, is_reminded=is_reminded))
 
     def has_all_receipts(self) -> bool:
         """Return whether the outbox has delivered a message for each confirmed payment."""
-        found = set(execute(self.ledger, "SELECT payment FROM entries WHERE kind = 'receipt'"))
-        return all((each.id,) in found for each in self.sent if each.cents <= TOTAL)
+        query = "SELECT payment FROM entries WHERE kind = 'receipt'"
+        found = set(execute(self.databases["ledger"], query))
+        return all((each.payment.key,) in found for each in self.answered if not each.refusal)
 
     async def check(self) -> None:
-        free = dict.fromkeys(range(_BUYERS + 1), TOTAL)
-        entries = {each: Counter[tuple[str, str, int]]() for each in (self.ledger, self.limits)}
-        for payment in self.sent:
-            ledger = limits = ["try", "cancel"]
-            if payment.cents <= TOTAL:
-                free[payment.account] -= payment.cents
-                ledger, limits = ["try", "confirm", "receipt"], ["try"]
-                if payment.id not in self.unreminded:
-                    ledger.append("remind")
-            for database, kinds in ((self.ledger, ledger), (self.limits, limits)):
-                entries[database].update((payment.id, kind, payment.cents) for kind in kinds)
-        for database, expected in entries.items():
-            found = Counter(execute(database, "SELECT * FROM entries"))
-            assert found == expected, (found - expected, expected - found)
-        accounts = execute(self.bank, "SELECT id, free, held FROM accounts ORDER BY id")
-        assert accounts == [(account, cents, 0) for account, cents in free.items()], accounts
+        for service in ("limits", "ledger"):
+            entries = (
+                (each.payment.key, operation, each.payment.cents)
+                for each in self.answered
+                for operation in each.operations(service)
+            )
+            self._check_rows(service, "SELECT payment, kind, cents FROM entries", entries)
+        moves = ((each.xid, one) for each in self.answered for one in each.operations("bank"))
+        self._check_rows("bank", "SELECT xid, operation FROM entry", moves)
+        orders = (
+            (each.order, each.xid, each.payment.cents) for each in self.answered if each.order
+        )
+        self._check_rows("orders", "SELECT id, xid, cents FROM orders", orders)
+
+        cents, fees = Counter[int](), Counter[int]()
+        for payment in (each.payment for each in self.answered if not each.refusal):
+            cents[payment.account] += payment.cents
+            fees[payment.account] += payment.fee
+        for service, table, paid in (("wallet", "accounts", cents), ("bank", "account", fees)):
+            balances = ((account, TOTAL - paid[account], 0) for account in _ACCOUNTS)
+            self._check_rows(service, f"SELECT id, free, held FROM {table}", balances)
+        refused = sum(1 for each in self.answered if each.refusal)
+        print(f"{len(self.answered) - refused} confirmed and {refused} refused payments")
+
+    def _check_rows(self, service: str, query: str, rows: Iterable[tuple[object, ...]]) -> None:
+        found, expected = Counter(execute(self.databases[service], query)), Counter(rows)
+        assert found == expected, (service, found - expected, expected - found)
+
+
+async def _send(payment: Payment, port: int) -> Answered:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    with contextlib.closing(writer):
+        writer.write(f"{json.dumps(asdict(payment))}\n".encode())
+        response = await reader.read()
+    assert response, f"the order service has failed for {payment}"
+    return Answered(payment, **json.loads(response))

@@ -9,7 +9,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -22,6 +22,7 @@ from tests.support.language_services import SECRET, run_tool
 from tests.support.repository import ROOT
 from tests.support.routines import run_client
 from tests.support.sandbox import SHOWN
+from tests.support.servers.nginx import load_balancer
 from tests.support.servers.process import (
     BIN,
     MAY_BECOME_STUCK,
@@ -33,12 +34,14 @@ from tests.support.servers.sql import execute
 from tests.support.waiting import SECONDS_MAX, until
 from tests.system.upgrade.edits import JOURNAL, edit
 from tests.system.upgrade.last_release import environment_of
-from tests.system.upgrade.payments import FROZEN_ACCOUNT, Payments
-from tests.system.upgrade.services import Payment
+from tests.system.upgrade.payments import FROZEN_ACCOUNT, SERVICES, Answered, Payments
+from tests.system.upgrade.services import Payment, fee_of
 
 pytestmark = pytest.mark.processes
 
 COUNT_OPEN = "SELECT count(*) FROM transactions WHERE due_at IS NOT NULL"
+# The services that use a library. `limits` has only the SQL routines.
+DEPLOYED = ("ledger", "bank", "wallet", "orders")
 
 
 def run_python(
@@ -116,14 +119,23 @@ def test_example_fails_when_the_sdk_calls_a_removed_method(other: Path, tmp_path
 
 
 class Installation:
-    """Three coordinators with their services, and the steps of docs/how-to/upgrade.md."""
+    """Three coordinators with their services, and the steps of docs/how-to/upgrade.md.
 
-    def __init__(self, folder: Path, journal: str, *databases: str) -> None:
-        self.folder, self.journal = folder, journal
-        self.addresses = [free_address() for _ in range(3)]
+    Args:
+        folder: the working directory of the commands.
+        journal: the URL of an empty database.
+        http_addresses: the HTTP address of each coordinator, by its gRPC address.
+        payments: the services and their load.
+    """
+
+    def __init__(
+        self, folder: Path, journal: str, http_addresses: dict[str, str], payments: Payments
+    ) -> None:
+        self.folder, self.journal, self.payments = folder, journal, payments
+        self.http_addresses = http_addresses
+        self.addresses = list(http_addresses)
         self.servers = ",".join(self.addresses)
         self.coordinators: dict[str, ServerProcess] = {}
-        self.payments = Payments(self.servers, *databases)
 
     async def command(self, tree: Path, line: str) -> str:
         """Run the command `trypact` of a tree, and return its output."""
@@ -138,11 +150,17 @@ class Installation:
         (self.folder / "secret").write_text(SECRET)
         options = f"--url {self.payments.limits_url} --action use:saga --secret-file secret"
         await self.command(tree, f"participant add limits {options}")
-        await self.payments.deploy(tree)
+        for service in DEPLOYED:
+            await self.payments.start(service, tree)
 
     async def start_coordinator(self, tree: Path, address: str) -> None:
-        arguments = (self.journal, address, environment_of(tree) | MAY_BECOME_STUCK)
-        self.coordinators[address], _ = await asyncio.to_thread(start_coordinator, *arguments)
+        self.coordinators[address], _ = await asyncio.to_thread(
+            start_coordinator,
+            self.journal,
+            address,
+            environment_of(tree) | MAY_BECOME_STUCK,
+            ("--http-listen", self.http_addresses[address]),
+        )
 
     async def restart_coordinators(self, tree: Path) -> None:
         """Restart one after another. The second one crashes, so that both versions take over."""
@@ -153,6 +171,12 @@ class Installation:
                 assert await asyncio.to_thread(self.coordinators[address].stop) == 0
             await self.start_coordinator(tree, address)
             await self.payments.progress()
+        await self.payments.wait_for_batches()
+
+    async def replace_services(self, tree: Path, services: Iterable[str]) -> None:
+        for service in services:
+            await self.payments.replace(service, tree)
+        await self.payments.wait_for_batches()
 
     async def install_routines(self, tree: Path) -> None:
         is_postgresql = self.journal.startswith("postgresql")
@@ -161,16 +185,18 @@ class Installation:
         script = script.replace("\nDROP PROCEDURE", "\nDO SLEEP(0.1) $$\nDROP PROCEDURE")
         script = script.replace("\nCREATE OR", "\nSELECT pg_sleep(0.1);\nCREATE OR")
         options = ["--single-transaction", "--file=-"] if is_postgresql else []
-        await asyncio.to_thread(run_client, self.payments.limits, script, *options)
+        for service in ("limits", "bank"):
+            await asyncio.to_thread(run_client, self.payments.databases[service], script, *options)
 
     async def upgrade(self) -> None:
         await self.install_routines(ROOT)
         await self.command(ROOT, f"journal migrate --journal {self.journal}")
         await self.restart_coordinators(ROOT)
-        await self.payments.deploy(ROOT)
+        await self.replace_services(ROOT, DEPLOYED)
 
     async def roll_back(self, release: Path) -> None:
-        await self.payments.deploy(release)
+        # The same order as in the upgrade gives each mix of versions that the upgrade has not had.
+        await self.replace_services(release, DEPLOYED)
         await self.restart_coordinators(release)
 
     @contextlib.asynccontextmanager
@@ -178,47 +204,53 @@ class Installation:
         self, before: Path, after: Path, name: str
     ) -> AsyncIterator[None]:
         """Keep a stuck transaction, a timer and an undecided transaction open during the block."""
-        payments = self.payments
+        payments, wallet = self.payments, self.payments.databases["wallet"]
         stuck = Payment(f"{name}-stuck", FROZEN_ACCOUNT, 100)
         timer = Payment(f"{name}-timer", 1, 200, reminder_delay_s=3600.0)
         undecided = Payment(f"{name}-undecided", 2, 400)
 
         async def is_stuck(tree: Path) -> bool:
-            return stuck.id in await self.command(tree, "tx stuck -o ids")
+            return stuck.key in await self.command(tree, "tx stuck -o ids")
 
-        execute(payments.bank, f"UPDATE accounts SET frozen = (id = {FROZEN_ACCOUNT})")
+        execute(wallet, f"UPDATE accounts SET frozen = (id = {FROZEN_ACCOUNT})")
         await payments.pay(stuck)
-        await payments.pay(timer)
+        await payments.pay(timer, is_reminded=False)
         await until(lambda: is_stuck(before))
         async with trypact.Client(self.servers) as client:
-            async with client.transaction("pay", xid=undecided.id, timeout=600) as transaction:
+            async with client.transaction("pay", xid=undecided.key, timeout=900) as transaction:
                 await transaction.try_("limits.use", undecided, kind=trypact.Kind.SAGA)
-                await transaction.try_("bank.debit", undecided)
+                await transaction.try_("bank.move", fee_of(undecided))
+                await transaction.try_("wallet.debit", undecided)
                 yield
                 await transaction.try_("ledger.credit", undecided)
-            assert await client.cancel_delivery(timer.id, "remind")
-        payments.sent.append(undecided)
-        payments.unreminded |= {timer.id, undecided.id}
+            assert await client.cancel_delivery(timer.key, "remind")
+        payments.answered.append(Answered(undecided, undecided.key, is_reminded=False))
         assert await is_stuck(after)
-        execute(payments.bank, "UPDATE accounts SET frozen = FALSE")
-        await self.command(after, f"tx retry {stuck.id} --reason unfrozen")
+        execute(wallet, "UPDATE accounts SET frozen = FALSE")
+        await self.command(after, f"tx retry {stuck.key} --reason unfrozen")
         held = f"SELECT held FROM accounts WHERE id = {FROZEN_ACCOUNT}"
-        await until(lambda: execute(payments.bank, held) == [(0,)], period_s=0.2)
+        await until(lambda: execute(wallet, held) == [(0,)], period_s=0.2)
 
 
 @pytest.fixture(params=["postgres", "mysql", "mariadb"])
 def installation(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Installation]:
     server = request.getfixturevalue(f"{request.param}_server")
-    databases = [server.create_database() for _ in range(4)]
-    installation = Installation(tmp_path, *databases)
-    yield installation
+    journal = server.create_database()
+    databases = {service: server.create_database() for service in SERVICES}
+    http_addresses = {free_address(): free_address() for _ in range(3)}
+    with load_balancer(http_addresses.values()) as url:
+        payments = Payments(",".join(http_addresses), url, databases, tmp_path)
+        installation = Installation(tmp_path, journal, http_addresses, payments)
+        yield installation
     for coordinator in installation.coordinators.values():
         coordinator.kill()
-    for database in databases:
+    for database in (journal, *databases.values()):
         server.drop_database(database)
 
 
 @pytest.mark.soak
+@pytest.mark.go
+@pytest.mark.nginx
 @pytest.mark.timeout(900)
 async def test_upgrade_and_rollback_fail_no_payment(
     release: Path, installation: Installation
@@ -227,6 +259,7 @@ async def test_upgrade_and_rollback_fail_no_payment(
     async with payments.running():
         await installation.start(release)
         async with payments.sending():
+            await payments.wait_for_batches()
             async with installation.unfinished_payments(release, ROOT, "upgrade"):
                 await installation.upgrade()
             await installation.command(ROOT, "reconcile")
@@ -241,6 +274,7 @@ async def test_upgrade_and_rollback_fail_no_payment(
 
 
 @pytest.mark.soak
+@pytest.mark.nginx
 async def test_upgrade_fails_when_the_release_has_another_schema(
     other: Path, installation: Installation
 ) -> None:

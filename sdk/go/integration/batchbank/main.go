@@ -1,4 +1,5 @@
 // The bank of tests/sdk/languages/test_batch_handlers.py, which describes it.
+// tests/system/upgrade also builds it with the library of the last release.
 package main
 
 import (
@@ -12,7 +13,9 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"os/signal"
 	"slices"
+	"syscall"
 
 	_ "github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib"
@@ -76,8 +79,15 @@ func main() {
 	bank := must(trypact.NewParticipant(db, dialect, ""))
 	trypact.BatchTCC(bank, "bank.move", moveAll, finishAll, finishAll)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
-	go func() { log.Fatal(http.Serve(listener, bank)) }()
-	log.Fatal(bank.Register(context.Background(), fmt.Sprintf("http://%s/", listener.Addr())))
+	server := &http.Server{Handler: bank}
+	go func() { log.Print(server.Serve(listener)) }()
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	// Register returns after SIGTERM, when the instance has deregistered.
+	err := bank.Register(ctx, fmt.Sprintf("http://%s/", listener.Addr()))
+	if err := errors.Join(err, server.Shutdown(context.Background())); err != nil {
+		log.Fatal(err)
+	}
 }
 
 func must[T any](value T, err error) T {
