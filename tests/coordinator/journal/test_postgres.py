@@ -1,7 +1,9 @@
 """Failures of PostgreSQL: lost replies, crashed servers, other owners, full disks."""
 
 import asyncio
+import itertools
 import json
+import select
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -18,6 +20,7 @@ from trypact_coordinator.core.errors import (
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.journal.maintenance import prune
+from trypact_coordinator.journal.postgres.database import PostgresConnection
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.journal.postgres.prepared_statement import PreparedStatement
 from trypact_coordinator.journal.postgres.writer import PostgresWriter
@@ -117,6 +120,24 @@ async def test_batch_is_committed_after_a_write_was_cancelled_during_its_begin(
     assert await fetch_value(database, "SELECT count(*) FROM transactions") == 1
     # Only some versions of psycopg roll the old session back.
     assert await journal._writer.run(b"SELECT pg_backend_pid()", {}) != session
+
+
+async def test_statement_raises_a_cancellation_that_coincides_with_its_reply(
+    postgres_url: str,
+) -> None:
+    """Only `make test-oldest` has a version of psycopg that would lose the cancellation."""
+    for iterations in itertools.count():
+        async with await PostgresConnection.connect(postgres_url, autocommit=True) as connection:
+            statement = asyncio.create_task(connection.run(b"SELECT pg_sleep(0.01)"))
+            await asyncio.sleep(0)
+            # The event loop is blocked until the reply has arrived.
+            select.select([connection.fileno()], [], [], 1.0)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            if not statement.cancel():
+                break
+            with pytest.raises(asyncio.CancelledError):
+                await statement
 
 
 async def test_writer_and_readers_reconnect_after_termination(

@@ -70,6 +70,12 @@ _REFUSED = re.compile(r'server at "([^"]+)"(?: \([^)]*\))?, port (\d+) failed: C
 _ResultT = TypeVar("_ResultT")
 
 
+def _cancellations() -> int:
+    """Return the number of pending requests to cancel the current task."""
+    task = asyncio.current_task()
+    return task.cancelling() if task else 0
+
+
 class PostgresConnection(AsyncConnection[Row], Connection):
     """A Connection of psycopg. It also closes itself when a statement is cancelled."""
 
@@ -110,8 +116,14 @@ class PostgresConnection(AsyncConnection[Row], Connection):
 
     async def wait(self, gen: PQGen[_ResultT], *_: Any, **__: Any) -> _ResultT:
         """Run an operation of psycopg, which calls this for all I/O. Raises psycopg.Error."""
+        cancellations = _cancellations()
         try:
-            return await wait_async(self._with_deadline(gen), self.pgconn.socket, TICK_S)
+            result = await wait_async(self._with_deadline(gen), self.pgconn.socket, TICK_S)
+            # Older versions of psycopg use `asyncio.wait_for`, which on Python 3.11 loses a
+            # cancellation that coincides with the reply.
+            if _cancellations() > cancellations:
+                raise asyncio.CancelledError
+            return result
         except asyncio.CancelledError:
             # psycopg would wait for the end of the statement, which a hung server never reports.
             try:
