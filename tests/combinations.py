@@ -4,7 +4,7 @@ Many tests are repeated for each server and driver, and all these cases would ta
 
 * A test runs on each database with one driver. The SQL servers (PostgreSQL, MySQL and MariaDB)
   count as one database.
-* A test that starts processes runs either on SQLite or on an SQL server.
+* A test that is too slow for `make test` even on SQLite runs either there or on an SQL server.
 * Tests with the marker `shares_processes` run on PostgreSQL, so that their processes start once.
 
 A hash of the case's id selects the server and the driver. They therefore differ between tests, but
@@ -54,7 +54,8 @@ class Case:
     id: str
     """pytest's node id, such as `tests/test_stock.py::test_try[asyncpg-in a batch]`."""
     values: tuple[str, ...]
-    starts_processes: bool
+    is_slow: bool
+    """Whether the case is too slow for `make test`, apart from the servers that it needs."""
     shares_processes: bool = False
 
 
@@ -74,7 +75,7 @@ def _id_without_drivers(case: Case) -> str:
     test, _, parameters = case.id.partition("[")
     for value in sorted(case.values, key=len, reverse=True):
         if database := _DATABASE_OF_DRIVER.get(value):
-            if case.starts_processes and database == "sqlite":
+            if case.is_slow and database == "sqlite":
                 database = "sql"
             # Capitals keep a shorter driver from matching the replacement.
             parameters = parameters.replace(value, database.upper())

@@ -122,7 +122,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
         Case(
             item.nodeid,
             _selecting_values(item),
-            starts_processes="processes" in markers[item],
+            is_slow=bool(markers[item] & SLOW) or item.path in slow_files(config.rootpath),
             shares_processes="shares_processes" in markers[item],
         )
         for item in items

@@ -40,6 +40,7 @@ from trypact_shop.runtime.persistence.redis_storage import RedisStorage
 from trypact_shop.runtime.process.endpoints import EVENTS_VARIABLE
 
 from tests.shop.storefront_user import StorefrontUser
+from tests.support.marks import soak_except
 from tests.support.servers.nats import NatsServer
 from tests.support.servers.rabbitmq import RabbitMqServer
 from tests.support.servers.redis import RedisServer
@@ -244,7 +245,9 @@ async def test_rabbitmq_keeps_events_without_a_subscriber(rabbitmq_server: Rabbi
     assert (delivery.message_id, delivery.body) == (created.id, created.payload)
 
 
-@pytest.fixture(params=["redis", "jetstream", "rabbitmq", "kafka", "rocketmq"])
+@pytest.fixture(
+    params=[*soak_except(["redis", "jetstream", "rabbitmq", "kafka"], "redis"), "rocketmq"]
+)
 def broker_url(request: pytest.FixtureRequest) -> Iterator[str]:
     """The URL of each kind of broker."""
     if request.param == "jetstream":

@@ -8,8 +8,8 @@ ALL_DRIVERS = sorted(set().union(*DRIVERS.values()))
 SQL_SERVERS = DRIVERS["postgres"] | DRIVERS["mysql"] | DRIVERS["mariadb"]
 
 
-def cases_of(test: str, drivers: list[str], mode: str = "alone", *, processes=False) -> list[Case]:
-    return [Case(f"{test}[{driver}, {mode}]", (driver, mode), processes) for driver in drivers]
+def cases_of(test: str, drivers: list[str], mode: str = "alone", *, is_slow=False) -> list[Case]:
+    return [Case(f"{test}[{driver}, {mode}]", (driver, mode), is_slow) for driver in drivers]
 
 
 def selected_drivers(cases: list[Case]) -> set[str]:
@@ -25,8 +25,8 @@ def test_rule_selects_one_driver_of_each_database() -> None:
     assert len(drivers & SQL_SERVERS) == 1
 
 
-def test_rule_selects_one_sql_database_when_the_test_starts_processes() -> None:
-    drivers = selected_drivers(cases_of("test_crash", ALL_DRIVERS, processes=True))
+def test_rule_selects_one_sql_database_when_the_test_is_slow() -> None:
+    drivers = selected_drivers(cases_of("test_crash", ALL_DRIVERS, is_slow=True))
 
     assert len(drivers) == 3
     assert len(drivers - DRIVERS["redis"] - DRIVERS["mongodb"]) == 1
@@ -36,12 +36,12 @@ def test_rule_selects_the_shop_on_servers_for_each_test() -> None:
     shops = ["sqlite", "servers", "mysql", "swapped"]
 
     for number in range(20):
-        assert selected_drivers(cases_of(f"test_{number}", shops, processes=True)) == {"servers"}
+        assert selected_drivers(cases_of(f"test_{number}", shops, is_slow=True)) == {"servers"}
 
 
 def test_rule_selects_postgres_for_each_test_that_shares_processes() -> None:
     for number in range(20):
-        cases = cases_of(f"test_{number}", ["mysql", "postgres", "mariadb"], processes=True)
+        cases = cases_of(f"test_{number}", ["mysql", "postgres", "mariadb"], is_slow=True)
         sharing = [replace(case, shares_processes=True) for case in cases]
 
         assert selected_drivers(sharing) == {"postgres"}
@@ -53,7 +53,7 @@ def test_rule_keeps_cases_that_differ_in_more_than_their_driver() -> None:
         *cases_of("test_try", ["psycopg"], "in a batch"),
         *cases_of("test_cancel", ["psycopg"]),
         *cases_of("test_publish", ["kafka", "rabbitmq"]),
-        Case("test_plain", (), starts_processes=False),
+        Case("test_plain", (), is_slow=False),
     ]
 
     assert not not_selected(cases)

@@ -22,6 +22,7 @@ from tests.support.language_services import (
     execute,
     install_fence,
 )
+from tests.support.marks import soak_except
 from tests.support.pages import sections
 from tests.support.routines import body
 from tests.support.servers.postgres import PostgresServer
@@ -223,7 +224,7 @@ async def test_conformance_fails_a_local_pivot_outside_the_fence(service: Servic
 
 
 @each_library
-@pytest.mark.parametrize("kind", ["saga", "tcc"])
+@pytest.mark.parametrize("kind", soak_except(["saga", "tcc"], "tcc"))
 async def test_conformance_names_the_kind_of_a_local_pivot(service: Service, kind: str) -> None:
     result = await conformance(service, "order.save", "--kind", kind)
 

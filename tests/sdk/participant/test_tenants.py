@@ -14,6 +14,7 @@ from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, async_sqlite_en
 from trypact.testing import Environment, assert_atomic, conformance
 
 from tests.support.http_participant import Deployment, deployed, serving
+from tests.support.marks import soak_except
 from tests.support.pages import files, sections
 from tests.support.servers.postgres import PostgresServer
 from tests.support.waiting import SECONDS_MAX, until
@@ -106,7 +107,11 @@ def coordinator(folder: Path) -> contextlib.AbstractAsyncContextManager[Deployme
     return deployed(folder, heartbeat_timeout_ms="60s")
 
 
-@pytest.fixture(params=["grpc sync", "grpc async", "http sync", "http async"])
+@pytest.fixture(
+    params=soak_except(
+        ["grpc sync", "grpc async", "http sync", "http async"], "grpc sync", "http async"
+    )
+)
 async def bank(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[TenantAccounts]:
     front, form = request.param.split()
     bank = TenantAccounts(tmp_path, form == "async")

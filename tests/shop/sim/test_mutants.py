@@ -26,7 +26,7 @@ from trypact_shop.participants.warehouse.tables import shipment
 from tests import detecting_seeds
 from tests.shop.sim.simulation import ShopFailed, Simulator
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.soak
 # Some bugs need a rare order of messages. The recorded seed runs first.
 SEEDS = range(1, 301)
 

@@ -591,7 +591,7 @@ def check_spring_routes_without_work(system: System, service: Initiator) -> None
     "column",
     [
         "Python, gRPC",
-        "Python, HTTP",
+        pytest.param("Python, HTTP", marks=pytest.mark.soak),
         pytest.param("Go", marks=pytest.mark.go),
         pytest.param("Java", marks=pytest.mark.maven),
         pytest.param("TypeScript", marks=pytest.mark.node),

@@ -263,9 +263,8 @@ def play_round(
         judge(system, order)
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(n, marks=pytest.mark.soak) for n in range(2, 9))]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(1, 9))
 def test_random_chains_pay_exactly_what_the_customer_was_told(system: System, seed: int) -> None:
     services = [system.start(column, f"link-{index}") for index, column in enumerate(COLUMNS)]
     customers = Customers(system, services, seed)

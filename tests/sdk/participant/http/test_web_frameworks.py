@@ -23,6 +23,7 @@ from trypact_coordinator.transport.by_scheme import TransportByScheme
 
 from tests.sdk.participant.http.calls import JSON, NEXT_SECRET, SECRET, body_of, new_xid, signed
 from tests.support.language_services import run_tool
+from tests.support.marks import soak_except
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, ServerProcess
 from tests.support.waiting import SECONDS_MAX
@@ -287,7 +288,11 @@ def test_asgi_application_ends_an_endless_body(servers: Any) -> None:
 # The test of the example covers FastAPI with handlers that are not async.
 @pytest.mark.parametrize(
     "front",
-    [("fastapi", "async"), ("flask", "sync"), ("django-wsgi", "sync"), ("django-asgi", "sync")],
+    soak_except(
+        [("fastapi", "async"), ("flask", "sync"), ("django-wsgi", "sync"), ("django-asgi", "sync")],
+        ("fastapi", "async"),
+        ("django-wsgi", "sync"),
+    ),
     ids=" ".join,
     indirect=True,
 )
