@@ -187,7 +187,10 @@ class Payments(Load):
         """Compile today's source, whose imports Go resolves in the module of the given tree."""
         program = self._folder / f"bank-{len(self._processes)}"
         source = builds.GO_LIBRARY / "integration/batchbank/main.go"
-        builds.go(tree / "sdk/go/integration", "build", "-o", str(program), str(source))
+        module = tree / "sdk/go/integration"
+        folders = builds.go(module, "list", "-deps", "-f", "{{.Dir}}", str(source))
+        assert str(tree / "sdk/go") in folders.splitlines()
+        builds.go(module, "build", "-o", str(program), str(source))
         return program
 
     async def replace(self, service: str, tree: Path) -> None:
@@ -212,7 +215,7 @@ class Payments(Load):
 
     async def order(self, buyer: int, number: int) -> None:
         """Pay once. While two order services run, the requests of one key go to both."""
-        payment = Payment(f"pay-{buyer}-{number}", buyer, number)
+        payment = Payment(f"pay-{buyer}-{number}", buyer, 1 + number % 100)
         first, last = self._order_ports[0], self._order_ports[-1]
         if number % 2:
             first, last = last, first

@@ -182,7 +182,7 @@ class Installation:
         is_postgresql = self.journal.startswith("postgresql")
         script = await self.command(tree, f"fence sql {'postgresql' if is_postgresql else 'mysql'}")
         # On a distant or busy server, the script takes seconds, and calls arrive in its middle.
-        script = script.replace("\nDROP PROCEDURE", "\nDO SLEEP(0.1) $$\nDROP PROCEDURE")
+        script = script.replace("\nCREATE PROCEDURE", "\nDO SLEEP(0.1) $$\nCREATE PROCEDURE")
         script = script.replace("\nCREATE OR", "\nSELECT pg_sleep(0.1);\nCREATE OR")
         options = ["--single-transaction", "--file=-"] if is_postgresql else []
         for service in ("limits", "bank"):
@@ -265,6 +265,7 @@ async def test_upgrade_and_rollback_fail_no_payment(
             await installation.command(ROOT, "reconcile")
             async with installation.unfinished_payments(ROOT, release, "rollback"):
                 await installation.roll_back(release)
+            await installation.command(release, "reconcile")
         for is_done in (
             payments.has_all_receipts,
             lambda: execute(installation.journal, COUNT_OPEN) == [(0,)],
