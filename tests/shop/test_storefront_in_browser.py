@@ -281,6 +281,7 @@ def test_browser_leads_from_a_closed_payment_back_to_the_order(
     expect_status(page, "Cancelled")
 
 
+@pytest.mark.soak
 def test_browser_shows_the_order_that_is_paid_at_wechat(
     open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:

@@ -12,7 +12,7 @@ from tests.coordinator.model.explorer import explore
 from tests.support.marks import soak_except
 
 MODELS = restore_models()
-LARGEST = {"a restore, one branch"}
+LARGEST = {"a restore, one branch", "a restore, a pivot"}
 
 
 @pytest.mark.parametrize("name", soak_except(MODELS, *MODELS.keys() - LARGEST))

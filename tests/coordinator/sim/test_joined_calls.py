@@ -13,11 +13,7 @@ from tests.coordinator.sim.simulation import run_seed
 
 @pytest.mark.parametrize(
     "seeds",
-    [
-        range(1, 6),
-        pytest.param(range(6, 21), marks=pytest.mark.long),
-        pytest.param(range(21, 1001), marks=pytest.mark.soak),
-    ],
+    [range(1, 6), pytest.param(range(6, 1001), marks=pytest.mark.soak)],
     ids=lambda seeds: f"from {seeds.start}",
 )
 @pytest.mark.timeout(1800)

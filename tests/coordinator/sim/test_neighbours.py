@@ -110,7 +110,7 @@ def check_isolation(neighbour: str, fault: str, rate: float, seed: int) -> None:
 @pytest.mark.parametrize("rate", soak_except([0.3, 5], 5), ids=["nearly idle", "busy"])
 @pytest.mark.parametrize(
     "fault",
-    soak_except(["down", "hangs", "raises", "slow", "overloaded"], "down", "hangs", "overloaded"),
+    soak_except(["down", "hangs", "raises", "slow", "overloaded"], "hangs", "overloaded"),
 )
 @pytest.mark.parametrize(
     "neighbour",

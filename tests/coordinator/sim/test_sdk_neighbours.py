@@ -27,6 +27,7 @@ from trypact.outbox import (
 
 from tests.coordinator.sim.runs import run_virtual
 from tests.support.calls import NoFence
+from tests.support.marks import soak_except
 from tests.support.virtual_loop import StandaloneEnvironment
 
 pytestmark = pytest.mark.usefixtures("silent_log")
@@ -34,7 +35,9 @@ pytestmark = pytest.mark.usefixtures("silent_log")
 SECONDS = 4
 FOR_EVER_S = 3_600.0
 # The healthy work in each second.
-busy_and_idle = pytest.mark.parametrize("rate", [10, 0.5], ids=["busy", "nearly idle"])
+busy_and_idle = pytest.mark.parametrize(
+    "rate", soak_except([10, 0.5], 10), ids=["busy", "nearly idle"]
+)
 
 
 def now() -> float:

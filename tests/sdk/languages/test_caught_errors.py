@@ -93,8 +93,8 @@ def check_decisions_beside_locked_row(stock: StockAction) -> None:
     "library",
     [
         pytest.param("go", marks=pytest.mark.go),
-        pytest.param("java", marks=pytest.mark.maven),
-        pytest.param("typescript", marks=pytest.mark.node),
+        pytest.param("java", marks=[pytest.mark.maven, pytest.mark.soak]),
+        pytest.param("typescript", marks=[pytest.mark.node, pytest.mark.soak]),
     ],
 )
 def test_refusal_counts_after_a_violation_but_not_after_a_deadlock_or_a_lock_timeout(

@@ -216,6 +216,7 @@ async def test_conformance_restarts_a_local_pivot(service: Service, tmp_path: Pa
     assert "crash-after-pivot" in messages(result, "passed")
 
 
+@pytest.mark.soak
 @each_library
 async def test_conformance_fails_a_local_pivot_outside_the_fence(service: Service) -> None:
     result = await conformance(service, "order.on_pool")

@@ -239,6 +239,7 @@ def test_java_library_reports_to_micrometer(
         check_broken_observation_handler_changes_no_outcome(store)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("boot", BOOTS)
 def test_java_library_works_without_micrometer(
     boot: str, stock: StockAction, coordinator_url: str

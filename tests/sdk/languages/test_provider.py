@@ -42,7 +42,7 @@ PROGRAMS = {
 }
 LANGUAGES = [
     pytest.param("Go", marks=pytest.mark.go),
-    pytest.param("Java", marks=pytest.mark.maven),
+    pytest.param("Java", marks=[pytest.mark.maven, pytest.mark.soak]),
     pytest.param("TypeScript", marks=pytest.mark.node),
 ]
 SETTINGS = """

@@ -13,7 +13,7 @@ SEEDS = int(os.environ.get("TRYPACT_SHOP_SIM_SEEDS", "4"))
 
 
 @pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, SEEDS + 1))]
+    "seed", [1, *(pytest.param(n, marks=pytest.mark.soak) for n in range(2, SEEDS + 1))]
 )
 def test_shop_keeps_its_invariants_under_random_faults(simulated: Simulator, seed: int) -> None:
     simulated.run(seed)

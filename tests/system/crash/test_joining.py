@@ -181,6 +181,7 @@ async def test_joined_transaction_confirms_after_a_coordinator_crash(
     assert account.effects_of(xid) == done
 
 
+@pytest.mark.soak
 @WITHOUT_PIVOT
 async def test_joined_transaction_cancels_after_a_coordinator_crash(
     failpoint: Failpoint, coordinators: Coordinators, tmp_path: Path

@@ -113,6 +113,7 @@ def test_part_fails_unless_each_of_its_tests_passes(
         run_pytest(str(module), *options, f"--keep-logs={tmp_path}", workers=0)
 
 
+@pytest.mark.soak
 def test_simulation_suite_counts_runs() -> None:
     table = simulation(DRY_RUN)
 
@@ -125,6 +126,7 @@ def test_simulation_suite_counts_runs() -> None:
     assert all(len(row) == len(table.header) for row in table.rows)
 
 
+@pytest.mark.soak
 def test_shop_simulation_suite_counts_runs_orders_and_sums() -> None:
     table = shop_simulation(DRY_RUN)
 

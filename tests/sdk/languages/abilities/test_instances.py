@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.timeout(TOOL_SECONDS_MAX), pytest.mark.processes]
 ADMIN_TOKEN = "the-token-of-the-administrator-in-these-tests"
 COLUMNS = [
     pytest.param("Go", marks=pytest.mark.go),
-    pytest.param("Java", marks=pytest.mark.maven),
+    pytest.param("Java", marks=[pytest.mark.maven, pytest.mark.soak]),
     pytest.param("TypeScript", marks=pytest.mark.node),
 ]
 BUYERS = 4

@@ -56,6 +56,8 @@ pytestmark = [pytest.mark.shares_processes, pytest.mark.timeout(TOOL_SECONDS_MAX
 TestT = TypeVar("TestT", bound=Callable[..., Any])
 TABLE = read_table("Participants")
 TOOLS = {"Go": [pytest.mark.go], "Java": [pytest.mark.maven], "TypeScript": [pytest.mark.node]}
+# tests/sdk/participant/http covers Python's HTTP participant for each commit.
+MARKS = {**TOOLS, GRPC: [], HTTP: [pytest.mark.soak]}
 WORK, READ = "library.work", "library.read"
 CONFIRMED, CANCELLED = ["try 5", "confirm 5"], ["try 5", "cancel 5"]
 _verified: set[str] = set()
@@ -73,7 +75,7 @@ def ability(name: str, *, on_mysql: bool = False) -> Callable[[TestT], TestT]:
         cases += [(column, "mariadb") for column in columns if column in TOOLS]
         cases += [(column, "mysql") for column in columns]
     parameters = [
-        pytest.param(case, id="-".join(case).replace(", ", "-"), marks=TOOLS.get(case[0], ()))
+        pytest.param(case, id="-".join(case).replace(", ", "-"), marks=MARKS[case[0]])
         for case in cases
     ]
     return pytest.mark.parametrize("library", parameters, indirect=True)  # type: ignore[return-value]
@@ -311,6 +313,7 @@ async def test_participant_keeps_or_refuses_each_value(library: Participants) ->
     await check_values(library.fronts, "library", library.url, cases)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "library",
     [pytest.param((name, "mariadb"), id=f"{name}-mariadb", marks=TOOLS[name]) for name in TOOLS],

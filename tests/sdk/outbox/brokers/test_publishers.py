@@ -20,6 +20,7 @@ from trypact.outbox import (
 )
 
 from tests.sdk.outbox.brokers.destinations import (
+    DESTINATIONS,
     NO_TOPIC,
     TOPIC,
     WAIT_S_MAX,
@@ -73,6 +74,15 @@ async def test_publisher_fails_only_the_rejected_message(destination: Destinatio
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "destination",
+    [
+        # These servers take long to restart.
+        pytest.param(name, marks=pytest.mark.soak if name in ("rabbitmq", "kafka") else ())
+        for name in DESTINATIONS
+    ],
+    indirect=True,
+)
 async def test_publisher_returns_unknown_while_its_server_is_down(destination: Destination) -> None:
     before, after = Message(TOPIC, 1), Message(TOPIC, 2)
     await publish_until_delivered(destination, [before])
