@@ -82,8 +82,9 @@ def _serve_limits(database: str) -> ThreadingHTTPServer:
                     answer = session.answer(body, enter)
                 except DatabaseError as error:
                     self.log_error("%r", error)
-                    # The libraries for Go and TypeScript report a missing routine like this.
-                    answer = '{"error": "handler_failed"}'
+                    is_missing = "does not exist" in str(error)
+                    code = "outdated_routines" if is_missing else "handler_failed"
+                    answer = json.dumps({"error": code})
             # The coordinator may have been killed.
             with contextlib.suppress(ConnectionError):
                 self.send_response_only(500 if "error" in json.loads(answer) else 200)
@@ -220,11 +221,14 @@ class Payments(Load):
         if number % 2:
             first, last = last, first
         if (buyer + number) % 3 == 0:
-            # The key's second attempt follows a refusal at once.
+            # The key's next attempt follows a refusal at once.
             reason = list(_REFUSALS)[buyer % len(_REFUSALS)]
             refused = await _send(replace(payment, **_REFUSALS[reason]), first)
             assert refused.refusal == reason, refused
-            self.answered.append(refused)
+            # If a coordinator crashes before it responds, the client's retry finds the key
+            # cancelled, and starts a second attempt.
+            assert refused.xid in (payment.key, f"{payment.key}~2"), refused
+            self.answered.extend(replace(refused, xid=xid) for xid in {payment.key, refused.xid})
         # A double click.
         paid, duplicate = await asyncio.gather(_send(payment, last), _send(payment, first))
         assert paid.order is not None, paid
