@@ -179,7 +179,7 @@ def test_check_of_services_finds_a_paid_order_that_is_stored_as_cancelled(
 @pytest.mark.processes
 def test_released_payment_example_keeps_its_meaning(tree: Path) -> None:
     with closing(Sandbox(tree)) as sandbox:
-        check_payment_cases(sandbox, tree)
+        check_payment_cases(sandbox, tree, "docs/how-to/pay-through-a-provider.md")
 
 
 def test_check_of_programs_finds_a_comparison_that_is_always_false(
