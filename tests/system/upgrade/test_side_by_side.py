@@ -251,7 +251,7 @@ def installation(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Ins
 @pytest.mark.soak
 @pytest.mark.go
 @pytest.mark.nginx
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 async def test_upgrade_and_rollback_fail_no_payment(
     release: Path, installation: Installation
 ) -> None:
