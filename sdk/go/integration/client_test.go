@@ -173,6 +173,7 @@ func TestClientRetriesWithItsGeneratedXid(t *testing.T) {
 	if got := must(client.Get(background, confirmed.Xid)); got.State != trypact.StateConfirmed {
 		t.Fatal(got)
 	}
+	b.xid = confirmed.Xid
 	b.expectEffects("confirm9007199254740993 try")
 }
 
@@ -281,19 +282,21 @@ func TestBlockRollsBackOnlyIfItMayHaveBegun(t *testing.T) {
 			func(ctx context.Context, tx *trypact.Transaction) error { return tx.Try(ctx, debit, nil) })
 		return err
 	}
-	must(client.Run(background, trypact.Request{Name: "other"},
+	must(client.Run(background, trypact.Request{Xid: b.xid, Name: "other"},
 		func(ctx context.Context, other *trypact.Transaction) error {
 			must(0, other.Try(ctx, debit, nil))
 			expectRefused(t, order(background, other.Xid), "XID_CONFLICT")
 			return nil
 		}))
+	b.expectEffects("confirm9007199254740993 try")
 
+	b.xid += "/late"
 	ended, cancel := context.WithCancel(background)
 	cancel()
 	expectMessage(t, order(ended, b.xid), "is unknown")
 	// The first Try arrives after the rollback.
 	expectCancelled(t, order(background, b.xid), "TRANSACTION_CANCELLED")
-	b.expectEffects("confirm9007199254740993 try") // only of the other transaction
+	b.expectEffects("")
 }
 
 func TestBlockRollsBackWhenItsContextEndsBeforeTheCommit(t *testing.T) {

@@ -31,7 +31,8 @@ type amount struct{ Cents int64 }
 
 type call = trypact.Call[amount]
 
-// bank is a participant with a pool of one connection. Its handlers add rows to `effects`.
+// bank is a participant with a pool of one connection. Its handlers add rows to `effects` under the
+// xid of their call, because the coordinator may still send the Cancel of an earlier test.
 type bank struct {
 	*trypact.Participant[*sql.Tx]
 	t       *testing.T
@@ -76,7 +77,7 @@ func newBank(t *testing.T, dialect trypact.Dialect) *bank {
 	b.Logger = slog.New(slog.NewTextHandler(&b.log, nil))
 	b.then = func(_ context.Context, _ *sql.Tx, c call) (any, error) { return c.Payload, nil }
 	try := func(ctx context.Context, tx *sql.Tx, c call) (any, error) {
-		if err := b.write(tx, "try"); err != nil {
+		if err := writeEffect(tx, c.Xid, "try"); err != nil {
 			return nil, err
 		}
 		return b.then(ctx, tx, c)
@@ -86,11 +87,11 @@ func newBank(t *testing.T, dialect trypact.Dialect) *bank {
 		if err := c.TryResult(&tried); err != nil && !errors.Is(err, trypact.ErrNoResult) {
 			return err
 		}
-		return b.write(tx, fmt.Sprintf("%s%d", c.Operation, tried.Cents))
+		return writeEffect(tx, c.Xid, fmt.Sprintf("%s%d", c.Operation, tried.Cents))
 	}
 	trypact.TCC(b.Participant, "bank.debit", try, finish, finish)
 	trypact.Saga(b.Participant, "bank.pay", try, finish)
-	deliver := func(_ context.Context, tx *sql.Tx, _ call) error { return b.write(tx, "deliver") }
+	deliver := func(_ context.Context, tx *sql.Tx, c call) error { return writeEffect(tx, c.Xid, "deliver") }
 	trypact.Message(b.Participant, "bank.notify", deliver)
 	return b
 }
@@ -100,9 +101,13 @@ func onBothDatabases(t *testing.T, test func(*bank)) {
 	t.Run("MySQL", func(t *testing.T) { test(newBank(t, trypact.MySQL)) })
 }
 
-func (b *bank) write(tx *sql.Tx, effect string) error {
-	_, err := tx.Exec(fmt.Sprintf("INSERT INTO effects VALUES ('%s', '%s')", b.xid, effect))
+func writeEffect(tx *sql.Tx, xid, effect string) error {
+	_, err := tx.Exec(fmt.Sprintf("INSERT INTO effects VALUES ('%s', '%s')", xid, effect))
 	return err
+}
+
+func (b *bank) write(tx *sql.Tx, effect string) error {
+	return writeEffect(tx, b.xid, effect)
 }
 
 func (b *bank) expectEffects(expected string) {

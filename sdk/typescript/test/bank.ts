@@ -61,7 +61,10 @@ export function signed(body: string, ageS = 0, secret = variable("SECRET")) {
 
 type Tried = { cents: unknown } | null;
 
-/** A participant with a pool of one connection. Its handlers add rows to `effects`. */
+/**
+ * A participant with a pool of one connection. Its handlers add rows to `effects` under the xid of
+ * their call, because the coordinator may still send the Cancel of an earlier test.
+ */
 export class Bank {
   xid = `ts/${randomUUID()}`;
   readonly log: unknown[] = [];
@@ -78,12 +81,14 @@ export class Bank {
     const pool = (this.pool = openPool(t, dialect, poolSize));
     const log = (_: string, cause: unknown) => this.log.push(cause);
     this.participant = new Participant<Db>(pool, { secret: variable("SECRET"), log });
-    const finish = async (db: Db, call: Call<{ cents: unknown }>) =>
-      this.write(db, call.operation + (((await call.tryResult()) as Tried)?.cents ?? ""));
+    const finish = async (db: Db, call: Call<{ cents: unknown }>) => {
+      const tried = (await call.tryResult()) as Tried;
+      return this.write(db, call.operation + (tried?.cents ?? ""), call.xid);
+    };
     const action = {
       parse: (payload: { cents: unknown }) => (payload.cents ? payload : assert.fail("no cents")),
       try: async (db: Db, call: Call<unknown>) => {
-        await this.write(db, "try");
+        await this.write(db, "try", call.xid);
         return this.finishTry(db, call);
       },
       confirm: finish,
@@ -91,11 +96,13 @@ export class Bank {
     };
     this.participant.tcc("bank.debit", action);
     this.participant.saga("bank.pay", action);
-    this.participant.message("bank.notify", { deliver: (db) => this.write(db, "deliver") });
+    this.participant.message("bank.notify", {
+      deliver: (db, call) => this.write(db, "deliver", call.xid),
+    });
   }
 
-  write(db: Db, effect: string) {
-    return db.query(`INSERT INTO effects VALUES ('${this.xid}', '${effect}')`);
+  write(db: Db, effect: string, xid = this.xid) {
+    return db.query(`INSERT INTO effects VALUES ('${xid}', '${effect}')`);
   }
 
   async column(sql: string): Promise<unknown[]> {

@@ -67,6 +67,7 @@ test("client repeats with its generated xid", async (t) => {
   const { xid, branches } = await client.execute("pay", [debit]);
   assert.deepEqual(branches[0]?.result, debit.payload);
   assert.equal((await client.get(xid)).state, "confirmed");
+  bank.xid = xid;
   assert.deepEqual(await bank.effects(), CONFIRMED);
 });
 
