@@ -29,6 +29,7 @@ from tests.system.upgrade import services
 from tests.system.upgrade.last_release import environment_of
 from tests.system.upgrade.services import Payment
 
+# In the order of their Tries, so a refusal cancels the branches of the services before it.
 SERVICES = ("limits", "ledger", "bank", "wallet", "orders")
 TOTAL = 1_000_000
 FROZEN_ACCOUNT = 0
