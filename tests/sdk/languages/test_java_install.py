@@ -1,5 +1,6 @@
 """The documented builds of the Java library and its examples work on each supported JDK."""
 
+import os
 import re
 import shutil
 from pathlib import Path
@@ -17,6 +18,8 @@ PAGES = ["sdk/java/README.md", "docs/tutorial/spring.md", "docs/how-to/dubbo.md"
 JDKS = [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("jdk17", "jdk25")]
 # A formatter rejects this class, and the compiler warns about it.
 UNTIDY = "class Untidy{Object one=new Integer(1);}"
+# The JDKs of conda-forge lack the system's certificate authorities, which a Maven proxy may need.
+SYSTEM_TRUST = "-Djavax.net.ssl.trustStore=/etc/ssl/certs/java/cacerts"
 
 
 def documented_arguments(project: str) -> list[str]:
@@ -44,11 +47,13 @@ def test_java_projects_build_as_documented_without_a_linter(jdk: str, tmp_path: 
     home = require(jdk)[0].parents[1]
     wallet.build()  # Two runs of Maven must not download the same files at once.
     copy_projects(tmp_path, jdk)
+    maven_options = f"{SYSTEM_TRUST} {os.environ.get('MAVEN_OPTS', '')}"
+    variables = {"JAVA_HOME": str(home), "MAVEN_OPTS": maven_options}
 
     for project in PROJECTS:
         (tmp_path / project / "src/main/java/Untidy.java").write_text(UNTIDY)
         arguments = documented_arguments(project)
-        output = wallet.maven(tmp_path, "--show-version", *arguments, JAVA_HOME=str(home))
+        output = wallet.maven(tmp_path, "--show-version", *arguments, **variables)
         assert f"Java version: {jdk.removeprefix('jdk')}" in output
 
     # This run ends before it connects to a database.
