@@ -33,7 +33,15 @@ from trypact_coordinator.server.explain.explanation import describe, explain
 from trypact_coordinator.server.explain.progress import first_failure_at
 from trypact_coordinator.server.explain.urgency import ALERT_AGE_US
 
-from tests.coordinator.server.scenario import POINTS, POLICY, SECOND, STARTED, STOCK, Scenario
+from tests.coordinator.server.scenario import (
+    MONEY,
+    POINTS,
+    POLICY,
+    SECOND,
+    STARTED,
+    STOCK,
+    Scenario,
+)
 from tests.support.repository import ROOT
 
 PIVOT = BranchSpec(id="stock", kind=Kind.SAGA, action="inventory.take", pivot=True)
@@ -166,6 +174,27 @@ def test_lists_advise_a_repair_when_waiting_cannot_help(cause: str) -> None:
 
     assert summary(scenario.tx, scenario.now).needs_repair
     assert describe_cause(CauseCount("a", 1, 0), [scenario.tx], scenario.now).needs_repair
+
+
+@pytest.mark.parametrize("age_us", [0, ALERT_AGE_US])
+@pytest.mark.parametrize("stock_answer", [Pending(), Unknown("busy", Failure.OVERLOADED)])
+@pytest.mark.parametrize(
+    ("broken", "operation"), [(MONEY, Operation.CONFIRM), (POINTS, Operation.DELIVER)]
+)
+def test_list_and_explanation_show_the_broken_handler_when_another_branch_only_waits(
+    broken: BranchSpec, operation: Operation, stock_answer: Pending | Unknown, age_us: int
+) -> None:
+    scenario = Scenario(STOCK, broken).confirmed_tries()
+    error = Unknown("duplicate key", Failure.HANDLER_FAILED)
+    while not scenario.tx.branches[1].stuck:
+        scenario.answers("stock", Operation.CONFIRM, stock_answer)
+        scenario.answers(broken.id, operation, error)
+        scenario.now = max(branch.due_at for branch in scenario.tx.branches)
+        scenario.apply(TimerFired())
+    tx, now = scenario.tx, scenario.now + age_us
+
+    assert summary(tx, now).waiting_for.id == broken.id
+    assert f"fix for the handler of {broken.participant}" in describe(tx, now).recommendation.text
 
 
 def test_prometheus_alert_has_the_same_age() -> None:

@@ -60,7 +60,12 @@ from trypact_coordinator.server.admin.traffic import traffic_response
 from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 from trypact_coordinator.server.explain.causes import cause_headline, describe_cause
-from trypact_coordinator.server.explain.explanation import describe, needs_repair, ping_remedy
+from trypact_coordinator.server.explain.explanation import (
+    describe,
+    needs_repair,
+    ping_remedy,
+    stuck_by_urgency,
+)
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import (
     blocking_branches,
@@ -472,6 +477,8 @@ def _filter_hash(filter_: str) -> bytes:
 def summary(tx: Transaction, now: int = 0) -> admin_pb2.TransactionSummary:
     """Convert a transaction for a list."""
     blocking = blocking_branches(tx)
+    # A list shows the same stuck branch as the explanation.
+    shown = stuck_by_urgency(tx, now) or blocking
     return admin_pb2.TransactionSummary(
         xid=tx.xid,
         name=tx.spec.name,
@@ -486,7 +493,7 @@ def summary(tx: Transaction, now: int = 0) -> admin_pb2.TransactionSummary:
         settled_at=wire.timestamp(tx.settled_at),
         labels=dict(tx.spec.labels),
         branches=len(tx.branches),
-        waiting_for=branch_detail(tx, blocking[0]) if blocking else None,
+        waiting_for=branch_detail(tx, shown[0]) if blocking else None,
         headline=headline(tx, blocking, now),
         mark=mark_of(tx, blocking),
     )

@@ -318,15 +318,23 @@ def _dispute(tx: Transaction) -> list[_Field]:
 
 def _by_urgency(tx: Transaction, now: int) -> list[Branch]:
     """Return the branches with an outstanding call. The recommendation is for the first one."""
-    blocking = blocking_branches(tx)
-    # Stuck branches keep their own order, so that the first one does not change with each attempt.
-    # A stuck message is included even if it does not block the outcome.
-    stuck = [branch for branch in tx.branches if branch.stuck]
-    stuck.sort(key=lambda branch: not branch_needs_operator(tx, branch, now))
-    stuck.sort(key=is_skip_unrecorded, reverse=True)
-    others = [branch for branch in blocking if not branch.stuck]
+    others = [branch for branch in blocking_branches(tx) if not branch.stuck]
     others.sort(key=lambda branch: not (branch.pending or branch_needs_repair(tx, branch, now)))
-    return stuck + others
+    return stuck_by_urgency(tx, now) + others
+
+
+def stuck_by_urgency(tx: Transaction, now: int) -> list[Branch]:
+    """Return the stuck branches, including messages that do not block the outcome.
+
+    The order does not depend on the number of attempts, so that the first branch stays the same.
+    """
+
+    def urgency(branch: Branch) -> tuple[bool, bool, bool]:
+        is_backpressure = branch.failure is not None and branch.failure not in _REPAIRS
+        is_overdue = branch_needs_operator(tx, branch, now)
+        return is_skip_unrecorded(branch), is_overdue, not is_backpressure
+
+    return sorted((branch for branch in tx.branches if branch.stuck), key=urgency, reverse=True)
 
 
 def _blocking(tx: Transaction, blocking: list[Branch], shown: _Shown, now: int) -> Iterator[_Field]:
