@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 from sqlalchemy import Connection, create_engine, event, make_url, text
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+from sqlalchemy.util import await_only, greenlet_spawn
 from trypact._database.adapters.local_database import LocalDatabase
 from trypact.inbox import Inbox
 from trypact.inbox._cli import inbox as inbox_command
@@ -53,6 +53,44 @@ async def test_own_transaction_reads_committed_rows_and_keeps_level_of_applicati
             assert await database.run(work) is not False
         assert not await greenlet_spawn(application_sees_commit)
     await greenlet_spawn(sync_engine.dispose)
+
+
+@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("replacement", [None, ConnectionResetError()], ids=["lost", "replaced"])
+async def test_own_transaction_raises_a_cancellation_that_its_driver_loses(
+    async_engine: AsyncEngine, replacement: Exception | None
+) -> None:
+    """Relays and consumers retry after any other outcome, so they would never stop."""
+    is_waiting = asyncio.Event()
+
+    def wait_like_an_older_psycopg(_: Connection) -> None:
+        is_waiting.set()
+        with suppress(asyncio.CancelledError):
+            await_only(asyncio.Event().wait())
+        if replacement:
+            raise replacement
+
+    running = asyncio.create_task(LocalDatabase(async_engine).run(wait_like_an_older_psycopg))
+    await is_waiting.wait()
+    running.cancel()
+
+    with pytest.raises(asyncio.CancelledError):
+        await running
+
+
+@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
+async def test_own_transaction_takes_no_failed_task_group_for_a_cancellation(
+    async_engine: AsyncEngine,
+) -> None:
+    async def fail() -> None:
+        raise ValueError("unknown sku")
+
+    async def handler() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(fail())
+
+    with pytest.raises(ExceptionGroup):
+        await LocalDatabase(async_engine).run(lambda _: await_only(handler()))
 
 
 @pytest.fixture

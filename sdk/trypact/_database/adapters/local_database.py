@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 from sqlalchemy import Connection, Engine
 from sqlalchemy.util import greenlet_spawn
 
+from trypact._cancellation import preserve_cancellation
 from trypact._database.adapters.commit_listeners import commit_if_intact
 from trypact._database.dialects.backend import send
 from trypact._database.engine_connections import EngineConnections
@@ -45,7 +46,9 @@ class LocalDatabase:
     async def call(self, function: Callable[[], ResultT]) -> ResultT:
         """Call a function that uses the engine synchronously, without blocking the event loop."""
         if self._is_async:
-            return await greenlet_spawn(function)
+            with preserve_cancellation():
+                # The function may run a handler, which therefore gets a task of its own.
+                return await asyncio.create_task(greenlet_spawn(function))
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._threads, copy_context().run, function)
 

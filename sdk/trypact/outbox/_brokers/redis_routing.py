@@ -14,6 +14,7 @@ from redis import exceptions
 from redis.asyncio import Redis, RedisCluster, SSLConnection
 from redis.asyncio.cluster import ClusterNode, PipelineCommand
 
+from trypact._cancellation import preserve_cancellation
 from trypact._database.redis import PRIMARY_ERRORS, require_cluster_support
 from trypact._private_names import private_attribute
 
@@ -60,27 +61,18 @@ class Router:
         await _disconnect(private_attribute(pool, "_available_connections", _STAY_OPEN))
 
     async def _reply(self, key: str, reply: Awaitable[Any]) -> Any:
-        """Await a reply of redis-py, and forget the primary if it may have changed.
-
-        Raises CancelledError if the task was cancelled meanwhile. redis-py sends through
-        `asyncio.wait_for`, which before Python 3.12 can swallow a cancellation. An endless reader
-        would then never stop.
-        """
-        task = asyncio.current_task()
-        before = task.cancelling() if task else 0
-        try:
+        """Await a reply of redis-py, and forget the primary if it may have changed."""
+        with preserve_cancellation():
             try:
-                async with asyncio.timeout(self._timeout_s):
-                    return await reply
-            except TimeoutError:
-                message = f"Timeout: no reply within {_REPLY_TIMEOUT_S:g} s"
-                raise exceptions.TimeoutError(message) from None
-        except PRIMARY_ERRORS:
-            await self.forget_primary(key)
-            raise
-        finally:
-            if task and task.cancelling() > before:
-                raise asyncio.CancelledError
+                try:
+                    async with asyncio.timeout(self._timeout_s):
+                        return await reply
+                except TimeoutError:
+                    message = f"Timeout: no reply within {_REPLY_TIMEOUT_S:g} s"
+                    raise exceptions.TimeoutError(message) from None
+            except PRIMARY_ERRORS:
+                await self.forget_primary(key)
+                raise
 
 
 class _ClusterRouter(Router):
