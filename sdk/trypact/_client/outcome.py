@@ -131,8 +131,8 @@ def _describe_pending(outcome: Outcome, states: tuple[BranchState, ...]) -> str:
         if branch.kind in (Kind.TCC, Kind.SAGA) and branch.state in states
     ]
     named = [
-        f"branch {branch.id} ({branch.action}) has no answer yet"
-        + (f", it is {branch.state}" if branch.state not in _TRY_PENDING else "")
+        f"branch {branch.id} ({branch.action}) "
+        + ("has no answer yet" if branch.state in _TRY_PENDING else f"is {branch.state}")
         + (f": {branch.reason}" if branch.reason else "")
         for branch in waiting[:_BRANCHES_NAMED_MAX]
     ]

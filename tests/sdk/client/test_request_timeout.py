@@ -144,7 +144,7 @@ def test_request_timeout_returns_a_confirmed_outcome_that_is_not_settled(
     (warning,) = caplog.messages
     assert warning == (
         "transaction order-3 is decided confirm but not settled after 4 s: branch money "
-        "(balance.freeze) has no answer yet, it is confirming: pending"
+        "(balance.freeze) is confirming: pending"
     )
 
 
