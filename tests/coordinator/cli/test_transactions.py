@@ -24,7 +24,7 @@ from tests.support.harness import (
     registration,
     run_harness,
 )
-from tests.support.scripted_participant import aborts, ok, refuses
+from tests.support.scripted_participant import aborts, ok, refuses, retries
 
 
 @pytest_asyncio.fixture
@@ -82,6 +82,23 @@ async def test_command_uses_the_first_coordinator_that_serves_requests(harness: 
         )
 
     assert listed.out == "17\n"
+
+
+@pytest.mark.parametrize("xids", [("busy", "broken"), ("broken", "busy")])
+async def test_stuck_lists_first_what_needs_a_fix(harness: Harness, xids: tuple[str, str]) -> None:
+    scripts = {"busy": retries(1), "broken": aborts(grpc.StatusCode.UNAVAILABLE, "gone")}
+    executing = []
+    for xid in xids:
+        harness.participant.on(xid, "Try", scripts[xid])
+        executing.append(asyncio.create_task(harness.execute(branch(xid), xid=xid)))
+        await harness.participant.called(xid, "Try", 3)
+
+    listed = await run("tx", "stuck", server=harness.server.address)
+    for task in executing:
+        task.cancel()
+
+    advice = [line.split()[:2] for line in listed.out.splitlines()[1:]]
+    assert advice == [["broken", "investigate"], ["busy", "wait"]]
 
 
 async def test_tx_commands_list_show_and_explain_transactions(harness: Harness) -> None:

@@ -241,13 +241,13 @@ def _blocked_by(tx: admin_pb2.TransactionSummary) -> str:
     return f"{branch.action.partition('.')[0]}: {operation} {branch.id}"
 
 
-def _needs_operator(row: Any) -> bool:
-    return bool(row.stuck_reason) and not row.may_end_by_itself
+def _needs_repair(row: Any) -> bool:
+    # A coordinator of 0.6.0 does not set `needs_repair`.
+    return bool(row.needs_repair or (row.stuck_reason and not row.may_end_by_itself))
 
 
 def _advice(row: Any) -> str:
-    # A coordinator of 0.6.0 does not set `needs_repair`.
-    if row.needs_repair or _needs_operator(row):
+    if _needs_repair(row):
         return "investigate"
     return "resume" if row.paused else "wait"
 
@@ -258,7 +258,7 @@ def _advice_for_cause(cause: admin_pb2.Cause) -> str:
 
 def _urgency(row: Any) -> tuple[bool, bool, int]:
     since = row.waiting_for.first_failure_at.seconds or row.created_at.seconds
-    return not _needs_operator(row), not row.stuck_reason, int(since)
+    return not _needs_repair(row), not row.stuck_reason, int(since)
 
 
 @tx.command()
