@@ -30,7 +30,7 @@ median of these ratios. A ratio in parentheses is **inconclusive**, because
 
 **Batches with refusals have changed since this run.** A batch handler that refuses a call is now
 [rolled back and rerun](../how-to/participants.md#refusals-in-a-batch) with the accepted calls, so
-its rate in the column *sold out* may differ today.
+its rate in the column *sold out* may be lower today.
 
 ### Workloads where DTM or Seata is faster
 
