@@ -106,12 +106,14 @@ def _build_java(folder: Path, library: Path) -> None:
     if library.resolve() == wallet.LIBRARY:
         wallet.build()
     else:
+        jar = library / f"target/trypact-{version}.jar"
         # Both libraries may have the same version, and they share Maven's local repository.
         version += "-released"
         _set_library_version(library / "pom.xml", version)
         build_once("released-java", lambda: wallet.maven(library, "install", "-Dmaven.test.skip"))
         # The guides extract the fence's SQL from the jar of their own tree.
         wallet.maven(library, "package", "-Dmaven.test.skip")
+        jar.with_stem(f"trypact-{version}").rename(jar)
     _set_library_version(folder / "pom.xml", version)
     wallet.maven(folder, "package", "-Dmaven.test.skip")
 
