@@ -7,10 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import grpc
+from trypact.v1 import registry_pb2, registry_pb2_grpc
 from trypact_shop import seed
 from trypact_shop.cli.credentials import write_credentials
 from trypact_shop.demo import invariants
-from trypact_shop.demo.cluster import DemoFailed, ShopCluster, wait_for
+from trypact_shop.demo.cluster import TIMEOUT_S, DemoFailed, ShopCluster, wait_for
 from trypact_shop.demo.orders import (
     BLOCKED_BUYER,
     ORDER_TIMEOUT_S,
@@ -73,6 +75,8 @@ class ShopOrders(Load):
         # Tokens stay optional, because the other clients of these coordinators have none.
         write_credentials(self._coordinators, services.children.credentials)
         services.open()
+        for coordinator in self._coordinators.split(","):
+            self._wait_for_subscriptions(coordinator)
         seed.stock_goods(services.channels["inventory"])
         for buyer in buyers_of(self.buyers):
             seed.open_account(services.channels["balance"], buyer)
@@ -80,6 +84,21 @@ class ShopOrders(Load):
             seed.register(services.channels["member"], buyer)
         request = order_pb2.BlockBuyerRequest(user_id=BLOCKED_BUYER, reason="test")
         services.order.BlockBuyer(request)
+
+    def _wait_for_subscriptions(self, coordinator: str) -> None:
+        """Wait until a coordinator has loaded the services that have registered with another one.
+
+        Until then, its messages to a topic would miss the new subscribers.
+        """
+        with grpc.insecure_channel(coordinator) as channel:
+            registry = registry_pb2_grpc.RegistryServiceStub(channel)
+
+            def knows_all() -> bool:
+                request = registry_pb2.ListParticipantsRequest()
+                listed = registry.ListParticipants(request, timeout=TIMEOUT_S).participants
+                return {each.name for each in listed} >= set(self._services.participants)
+
+            wait_for(f"{coordinator} knows all services", knows_all)
 
     async def order(self, buyer: int, number: int) -> None:
         request = order_pb2.SubmitOrderRequest()
