@@ -76,6 +76,9 @@ def copy_examples(release: Path, tree: Path) -> None:
     """Put the examples and pages of the release beside the libraries of the working tree."""
     for folder in ("examples", "docs/tutorial", "docs/how-to"):
         shutil.copytree(release / folder, tree / folder)
+    # The folder `sdk` belongs to the working tree, so the release's READMEs need another place.
+    for language in ("go", "typescript"):
+        shutil.copy(release / f"sdk/{language}/README.md", tree / f"docs/{language}.md")
     (tree / "sdk").symlink_to(ROOT / "sdk")
 
 

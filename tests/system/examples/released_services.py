@@ -4,12 +4,14 @@ import re
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree
 
 from tests.sdk.languages import builds, wallet
 from tests.support.language_services import build_once
 from tests.support.pages import Block, sections
+from tests.support.repository import ROOT
 
 # The guide for Dubbo shows no rows, and no page runs the example in TypeScript.
 DUBBO_COMMANDS = """
@@ -59,6 +61,35 @@ SEATS_OUTPUT = """
 200 495|3
 409 498|0
 """
+# The READMEs start a checkout in several terminals, and show no rows.
+CHECKOUT_START = """
+POSTGRES=postgresql://postgres@127.0.0.1:5432
+export DATABASE_URL=$POSTGRES/checkout TRYPACT_DATABASE=$POSTGRES/checkout
+psql -q $POSTGRES -c 'CREATE DATABASE checkout'
+cat $EXAMPLES/../sdk/go/sql/postgresql.sql schema.sql | psql -q $DATABASE_URL >/dev/null
+trypact dev >coordinator.log 2>&1 &
+await() { until trypact participant list 2>/dev/null | grep -qw $1; do kill -0 $!; sleep 1; done; }
+for name in storage account; do
+  trypact participant serve $name.toml >$name.log 2>&1 &
+  await $name
+done
+PORT=8081 ORDER_SERVICE >order.log 2>&1 &
+await order
+"""
+CHECKOUT_COMMANDS = """
+while trypact tx list --open -o ids | grep -q .; do sleep 1; done
+psql -At $DATABASE_URL -c 'SELECT id, xid, cents FROM orders' -c 'TABLE accounts' \\
+  -c 'TABLE order_lines ORDER BY item' -c 'TABLE stock ORDER BY item' \\
+  -c 'TABLE cart_lines' -c 'TABLE coupons'
+"""
+CHECKOUT_OUTPUT = """
+1|order-ada-tab-1|1620
+ada|3380|0
+1|cup|1
+1|tea|2
+cup|9999|0
+tea|9998|0
+"""
 
 
 @dataclass(frozen=True)
@@ -79,25 +110,26 @@ class Example:
 
     def build(self, tree: Path) -> None:
         """Compile the projects against the libraries in the tree's folder `sdk`."""
-        for folder in (tree / "examples" / name for name in self.folders):
+        for name in self.folders:
+            folder = tree / "examples" / name
             if (folder / "pom.xml").exists():
                 _build_java(folder, tree / "sdk/java")
             elif (folder / "go.mod").exists():
                 builds.go(folder, "build")
             elif (folder / "package.json").exists():
-                _build_typescript(folder, tree / "sdk/typescript")
+                _build_typescript(folder, tree / "sdk/typescript", ROOT / "examples" / name)
             else:
                 shutil.copytree(folder, tree, dirs_exist_ok=True)
 
 
-def _build_typescript(folder: Path, library: Path) -> None:
+def _build_typescript(folder: Path, library: Path, installed: Path) -> None:
     if library.resolve() == builds.TS_LIBRARY:
         builds.build_typescript()
     else:
         (library / "node_modules").symlink_to(builds.TS_LIBRARY / "node_modules")
         builds.npm(library, "run", "prepare")
     # The package `trypact` is a relative link, so its copy leads to the library of this tree.
-    shutil.copytree(builds.TS_EXAMPLE / "node_modules", folder / "node_modules", symlinks=True)
+    shutil.copytree(installed / "node_modules", folder / "node_modules", symlinks=True)
     builds.npm(folder, "run", "build")
 
 
@@ -144,6 +176,18 @@ def _dubbo_blocks(tree: Path) -> list[Block]:
     return with_ending(guide, "service account", DUBBO_COMMANDS, DUBBO_OUTPUT)
 
 
+def _checkout_blocks(language: str, order_service: str, tree: Path) -> list[Block]:
+    """Return the orders and the responses of a library's README, followed by the rows."""
+    *_, orders, responses = sections(str(tree / f"docs/{language}.md"))["A checkout"]
+    return [
+        Block("sh", CHECKOUT_START.replace("ORDER_SERVICE", order_service)),
+        orders,
+        responses,
+        Block("sh", CHECKOUT_COMMANDS),
+        Block("text", CHECKOUT_OUTPUT),
+    ]
+
+
 SERVICES = {
     "file": Example(
         folders=("file",),
@@ -155,6 +199,20 @@ SERVICES = {
         blocks=lambda _: [Block("sh", SEATS_COMMANDS), Block("text", SEATS_OUTPUT)],
         markers=("node", "postgres"),
         databases=("seats",),
+    ),
+    "go-checkout": Example(
+        folders=("checkout", "go/orders"),
+        blocks=partial(_checkout_blocks, "go", "$EXAMPLES/go/orders/orders"),
+        markers=("go", "postgres"),
+        databases=("checkout",),
+    ),
+    "typescript-checkout": Example(
+        folders=("checkout", "typescript/orders"),
+        blocks=partial(
+            _checkout_blocks, "typescript", "node $EXAMPLES/typescript/orders/dist/main.js"
+        ),
+        markers=("node", "postgres"),
+        databases=("checkout",),
     ),
     # The client `mysql` belongs to MariaDB.
     "spring": Example(

@@ -92,7 +92,8 @@ def check_service(
 @pytest.mark.reads_repository
 def test_each_released_project_has_a_case(examples: Path) -> None:
     folders = {path for path in examples.iterdir() if path.is_dir()}
-    folders |= {pom.parent for pom in examples.rglob("pom.xml")}
+    for manifest in ("pom.xml", "go.mod", "package.json"):
+        folders |= {path.parent for path in examples.rglob(manifest)}
     covered = {"payment", *(name for example in SERVICES.values() for name in example.folders)}
 
     assert {str(folder.relative_to(examples)) for folder in folders} == covered
@@ -159,19 +160,19 @@ def test_service_with_a_released_library_works_with_the_new_coordinator(
 @pytest.mark.mariadb
 @pytest.mark.processes
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
-def test_check_of_services_finds_a_paid_order_that_is_stored_as_cancelled(
+def test_check_of_services_finds_a_confirm_that_releases_the_goods(
     tree: Path, request: pytest.FixtureRequest
 ) -> None:
-    """The comparison of an enum with a string compiles, but is always false."""
+    """Confirm and Cancel have the same type, so the shop compiles if they change places."""
     repair("spring", tree)
     Edit(
-        "examples/java/shop/src/main/java/shop/order/OrderService.java",
-        before="call.decision() == Decision.CONFIRM",
-        after='call.decision().equals("confirm")',
+        "examples/java/shop/src/main/java/shop/storage/StorageApplication.java",
+        before="storage::ship, storage::release",
+        after="storage::release, storage::ship",
     ).apply(tree)
-    first_order = with_ending(SERVICES["spring"].blocks(tree), "buy 2 ", "", "")
+    first_order = with_ending(SERVICES["spring"].blocks(tree), "buy b", "", "")
 
-    with pytest.raises(AssertionError, match=r'(?s)"confirm".*order-1\s+cancelled.*cents\s+4000'):
+    with pytest.raises(AssertionError, match=r"(?s)1620\s+placed\s+tea\s+100\s+held\s+0"):
         check_service(SERVICES["spring"], first_order, tree, request)
 
 
