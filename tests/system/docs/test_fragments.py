@@ -6,16 +6,19 @@ The test provides these objects, runs the unchanged fragment and checks its effe
 
 import asyncio
 import contextlib
+import itertools
 import json
 import logging
+import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Annotated, Any
+from uuid import UUID
 
 import grpc.aio
 import httpx
@@ -47,6 +50,7 @@ from tests.support.pages import sections, shown
 from tests.support.sandbox import SHOWN, Sandbox
 from tests.support.servers.mongodb import ReplicaSet
 from tests.support.servers.redis import RedisCluster, RedisServer
+from tests.support.servers.sql import execute
 from tests.system.docs import inventory as generated
 from tests.system.docs.fragments import NAMES, fragments, is_fragment, run
 
@@ -193,6 +197,36 @@ async def test_payloads_page_fragment_returns_typed_result(rows: SqlAlchemyFence
     assert names["held"] == Held("sku-1", 2)
 
 
+@pytest.mark.parametrize(
+    ("version", "expected"), [("wrong", [(1, "held"), (2, "held")]), ("right", [(1, "sold")])]
+)
+async def test_payloads_page_confirm_and_cancel_find_only_an_id_that_the_try_has_returned(
+    engine: Engine, rows: SqlAlchemyFence, version: str, expected: list[tuple[int, str]]
+) -> None:
+    wrong, right = fragments("docs/how-to/payloads.md", "Generated ids and default values")
+    if version == "wrong":
+        handlers = right[right.index("@theatre") :]
+        wrong += re.sub(r"uuid4\(\)|call\.try_result\(UUID\)", "call.request.id", handlers)
+    columns = sa.Column("id", sa.Uuid), sa.Column("seat", sa.Integer), sa.Column("state", sa.Text)
+    holds = sa.Table("holds", sa.MetaData(), *columns)
+    holds.create(engine)
+    theatre = trypact.Participant("theatre", fence=rows)
+    ids = (UUID(int=number) for number in itertools.count())
+    names = {**NAMES, "dataclass": dataclass, "field": field, "UUID": UUID, "uuid4": ids.__next__}
+    names |= {"insert": sa.insert, "update": sa.update, "delete": sa.delete}
+    await run(wrong if version == "wrong" else right, names | {"theatre": theatre, "holds": holds})
+
+    async with Environment([theatre]) as env:
+        await env.execute("order", [trypact.tcc("theatre.hold", {"seat": 1})])
+        with pytest.raises(LookupError):
+            async with env.transaction("order") as tx:
+                await tx.try_("theatre.hold", {"seat": 2})
+                raise LookupError
+        await env.run_until_idle()
+
+    assert execute(str(engine.url), "SELECT seat, state FROM holds ORDER BY seat") == expected
+
+
 async def test_payload_page_fragments_accept_and_reject_unknown_fields(
     rows: SqlAlchemyFence,
 ) -> None:
@@ -322,28 +356,27 @@ async def test_client_page_fragment_starts_new_attempt_only_after_refusal(
     assert first.xid == repeated.xid == "order-17~2"
 
 
-async def test_production_page_celery_task_starts_a_new_attempt_after_a_cancel(
-    rows: SqlAlchemyFence, coordinator: str
+async def test_production_page_celery_tasks_pay_an_order_once_after_a_cancel(
+    engine: Engine, rows: SqlAlchemyFence, coordinator: str
 ) -> None:
     (task,) = fragments(
         "docs/how-to/production-checklist.md", "Retries in web requests and Celery tasks"
     )
     (payments,) = taking("payments.charge", rows=rows)
-    # Celery passes its own object as `self`, because of `bind=True`.
     app = SimpleNamespace(task=lambda **options: lambda function: function)
     names = {**NAMES, "app": app}
     await run(task.replace(SHOWN, coordinator), names)
 
     async with payments.serve(coordinator=coordinator) as server:
         await server.wait_registered()
-        bound = SimpleNamespace(request=SimpleNamespace(id="task-1"))
-        await asyncio.to_thread(names["client"].decision, "task-1", cancel_if_unknown=True)
+        await asyncio.to_thread(names["client"].decision, "pay-17", cancel_if_unknown=True)
         for _ in range(2):
-            await asyncio.to_thread(names["pay"], bound, 17)
-        xid = await asyncio.to_thread(names["client"].last_xid, "task-1")
+            await asyncio.to_thread(names["pay"], 17)
+        xid = await asyncio.to_thread(names["client"].last_xid, "pay-17")
         outcome = await asyncio.to_thread(names["client"].get, xid)
     names["client"].close()
-    assert (xid, outcome.confirmed) == ("task-1~2", True)
+    assert (xid, outcome.confirmed) == ("pay-17~2", True)
+    assert len(execute(str(engine.url), "SELECT * FROM trypact_fence WHERE xid <> ''")) == 1
 
 
 # ---------------------------------------------------------------- participants
