@@ -82,7 +82,7 @@ NAMES = {
 
 def run_code(heading: str, version: str, **names: Any) -> dict[str, Any]:
     """Run the wrong or the right code of a section, and return its global names."""
-    wrong, right = PAGE[heading]
+    wrong, right = PAGE[heading][:2]
     names = {"__name__": __name__, **NAMES, **names}
     exec({"wrong": wrong, "right": right}[version].text, names)
     return names
@@ -173,6 +173,20 @@ def test_debit_is_lost_only_without_a_row_lock(postgres: Engine, version: str, c
 
     assert [type(answer) for answer in answers] == [Ok, Ok]
     assert read(postgres, "SELECT cents FROM account") == [(cents,)]
+
+
+def test_debit_without_a_row_lock_is_not_lost_at_repeatable_read(
+    postgres: Engine, postgres_url: str
+) -> None:
+    *_, setting = PAGE[UNLOCKED_READ]
+    names = run_code(UNLOCKED_READ, "wrong", url=postgres_url)
+    exec(setting.text, names)
+
+    answers = debit_twice(names["engine"], names["debit"])
+    names["engine"].dispose()
+
+    assert [type(answer) for answer in answers] == [Ok, Ok]
+    assert read(postgres, "SELECT cents FROM account") == [(80,)]
 
 
 @pytest.mark.parametrize(("version", "cents"), [("wrong", 90), ("right", 80)])
