@@ -16,9 +16,9 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 PAGE = "docs/how-to/payment-providers.md"
 
 
-def check_payment_cases(sandbox: Sandbox, tree: Path, guide: str = PAGE) -> None:
+def check_payment_cases(sandbox: Sandbox, tree: Path) -> None:
     """Check that the example of a tree ends each case with the rows that its guide shows."""
-    page = (tree / guide).read_text()
+    page = (tree / PAGE).read_text()
     table = re.findall(r"(?m)^\| `(\w+)` \| [^|]+ \| (\w+) \| (\w+) \|$", page)
     xids = {card: f"order-{number}" for number, (card, _, _) in enumerate(table)}
     shop, provider = f"http://{free_address()}", f"http://{free_address()}"

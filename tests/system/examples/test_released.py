@@ -7,6 +7,7 @@ second run matters most, because a loud break can hide a silent change in the sa
 With the libraries of their own release, the unchanged services must work with today's coordinator.
 """
 
+import os
 import re
 import shutil
 from contextlib import closing
@@ -85,6 +86,9 @@ def check_service(
         "EXAMPLES": str(tree / "examples"),
         # Dubbo locks the files of its caches, which are in the home folder.
         "JAVA_TOOL_OPTIONS": " ".join([*QUICK_JVM, f"-Duser.home={tree}"]),
+        # The Spring tutorial runs Maven, which needs its settings and jars from the real home.
+        "MAVEN_OPTS": f"-Duser.home={Path.home()} {os.environ.get('MAVEN_OPTS', '')}",
+        "JAVA_HOME": os.environ.get("JAVA_HOME", ""),
     }
     check_commands(blocks, mysql_url, postgres_url, tree, **variables)
 
@@ -180,7 +184,7 @@ def test_check_of_services_finds_a_confirm_that_releases_the_goods(
 @pytest.mark.processes
 def test_released_payment_example_keeps_its_meaning(tree: Path) -> None:
     with closing(Sandbox(tree)) as sandbox:
-        check_payment_cases(sandbox, tree, "docs/how-to/pay-through-a-provider.md")
+        check_payment_cases(sandbox, tree)
 
 
 def test_check_of_programs_finds_a_comparison_that_is_always_false(
