@@ -83,6 +83,9 @@ final class Loan implements AutoCloseable {
     try {
       Object result = method.invoke(target, arguments);
       Class<?> type = method.getReturnType();
+      if (type == Connection.class) {
+        return connection; // Statement.getConnection would return the unguarded connection.
+      }
       return Statement.class.isAssignableFrom(type) ? guard(type, result) : result;
     } catch (InvocationTargetException failure) {
       throw failure.getCause();
