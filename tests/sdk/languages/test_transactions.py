@@ -218,13 +218,6 @@ def check_separate_writes(shop: Service) -> None:
         assert stock.row(sku) == row, route
 
 
-def check_decision_inside_transaction_warns_once(shop: Service) -> None:
-    shop.get("/decide")
-    shop.process.wait_for("decided inside")
-    parts = shop.process.output.split("decided outside")
-    assert [part.count("docs/how-to/local-writes.md") for part in parts] == [0, 1]
-
-
 async def check_java_batches_pass_conformance(shop: Service) -> None:
     stock = action(shop, "batches")
     plenty, scarce = stock.add_item(1_000_000), stock.add_item()
@@ -277,7 +270,6 @@ async def test_java_handler_joins_the_transaction_or_fails(
         check_runner_receives_call(shop, "own")
         check_serializable_loses_no_update(shop)
         check_separate_writes(shop)
-        check_decision_inside_transaction_warns_once(shop)
         await check_java_batches_pass_conformance(shop)
         assert await atomicity(shop, "jpa") is CaseStatus.PASSED
         assert await atomicity(shop, "handler-on-pool") is CaseStatus.FAILED

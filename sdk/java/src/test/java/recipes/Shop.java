@@ -35,7 +35,6 @@ import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 import recipes.Stocks.Move;
-import trypact.client.Branch;
 import trypact.client.Client;
 import trypact.participant.Call;
 import trypact.participant.Envelope;
@@ -135,7 +134,6 @@ public final class Shop {
     Carts.serve(shop.server, shop.beans);
     shop.serveIsolation();
     shop.serveAttributes();
-    shop.serveDecisions();
     shop.serveCaughtErrors();
     shop.beans.getBean(Locks.class).serve(shop.server);
     shop.beans.getBean(ExistingCode.class).serve(shop.server);
@@ -236,24 +234,6 @@ public final class Shop {
         (c, m) -> {
           ignore(() -> stocks.nested(() -> writeAndThrow(m)));
           stocks.nested(() -> jdbc.update(m.sql()));
-        });
-  }
-
-  /** Stands for a controller, in which the guard permits everything. */
-  private void serveDecisions() {
-    Runnable decide =
-        () -> ignore(() -> CLIENT.transaction("pay").execute(Branch.message("a.b", 1)));
-    server.createContext(
-        "/decide",
-        exchange -> {
-          decide.run();
-          System.err.println("decided outside");
-          stocks.requiresNew(() -> stocks.timeout(decide));
-          stocks.readOnly(() -> stocks.required(decide));
-          System.err.println("decided inside");
-          exchange.sendResponseHeaders(200, 0);
-          exchange.getResponseBody().write("null".getBytes(UTF_8));
-          exchange.close();
         });
   }
 

@@ -10,13 +10,11 @@ import java.time.Duration;
 import java.util.Objects;
 import java.util.UUID;
 import java.util.concurrent.Executors;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import javax.net.ssl.SSLContext;
 import trypact.Decision;
 import trypact.State;
-import trypact.internal.CallerState;
 import trypact.internal.ClientLink;
 import trypact.internal.Durations;
 import trypact.internal.Json;
@@ -118,7 +116,6 @@ public final class Client extends ClientLink.Holder {
   }
 
   private static final String URL = "https?://[^/?#@\\s]+(/[^?#\\s]*)?";
-  private static final AtomicBoolean MAY_WARN = new AtomicBoolean(true);
 
   final CoordinatorHttp coordinator;
   final Payloads payloads;
@@ -324,18 +321,6 @@ public final class Client extends ClientLink.Holder {
     } catch (Exception error) {
       call.fail(error);
       throw error;
-    }
-  }
-
-  /** Warns once in a process if a decision is requested inside an open Spring transaction. */
-  static void warnInsideLocalTransaction() {
-    if (CallerState.CURRENT.isInLocalTransaction() && MAY_WARN.getAndSet(false)) {
-      System.getLogger("trypact")
-          .log(
-              System.Logger.Level.WARNING,
-              "a decision is requested inside an open Spring transaction, whose rollback would"
-                  + " not undo it; write your rows in a branch, as in docs/how-to/local-writes.md",
-              new Throwable("the decision is requested here"));
     }
   }
 }

@@ -8,6 +8,7 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Objects;
 import java.util.function.Supplier;
+import trypact.internal.CallerState;
 import trypact.internal.Durations;
 import trypact.internal.Json;
 import trypact.internal.Span;
@@ -29,17 +30,25 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   private static final String DECLARE =
       "declare the participants that the block needs, as in"
           + " client.transaction(...).requires(\"account\", \"storage\"), or none with requires()";
+  private static final String INSIDE_LOCAL_TRANSACTION =
+      "the transaction %s would be decided inside an open Spring transaction, whose rollback would"
+          + " undo your rows but not the decision; remove @Transactional or the TransactionTemplate"
+          + " around this call, and write your rows in a local pivot, or in a branch of the block."
+          + " If no row depends on the decision, call independent() first."
+          + " See docs/how-to/local-writes.md";
 
   private final ObjectNode options;
   private final List<ObjectNode> deliveries = new ArrayList<>();
   private ActiveTransaction enclosing = ThreadScope.get().transaction();
+  // A handler cannot leave its local transaction, and is retried after a rollback.
+  private boolean permitsLocalTransaction = ThreadScope.get().isHandler();
   private boolean isStarted;
   // The requests that have or may have begun the transaction. A rejected request does not count,
   // because the xid may belong to a transaction with other content, which a rollback would cancel.
   private int possibleBegins;
   private boolean isEnding;
   private boolean hasExplicitTraceParent;
-  // The exception that has left `run`, or null.
+  // The exception that has left `run` or has rejected the decision, or null.
   private Exception failure;
 
   Transaction(Client client, String name, String xid) {
@@ -183,9 +192,13 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     return this;
   }
 
-  /** Permits this transaction inside the current one, whose rollback will not undo it. */
+  /**
+   * Permits this transaction inside the current one, or inside a writable Spring transaction. Their
+   * rollback will not undo it.
+   */
   public Transaction independent() {
     enclosing = null;
+    permitsLocalTransaction = true;
     return this;
   }
 
@@ -202,6 +215,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
    * @throws TransactionCancelled if the transaction is cancelled
    * @throws RequestRefused if a request is rejected, for example because it is invalid
    * @throws OutcomeUnknown if the transaction may be confirmed; retry with the same xid
+   * @throws IllegalStateException inside a writable Spring transaction; see {@link #independent}
    */
   public Outcome execute(Branch... branches) {
     if (branches.length == 0) {
@@ -216,10 +230,10 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       throw new IllegalStateException(
           "requires applies only to a block, because execute has all its branches; remove it");
     }
+    rejectLocalTransaction();
     if (!Arrays.stream(branches).allMatch(Branch::isDelivery)) {
       requireMayWait(branches);
     }
-    Client.warnInsideLocalTransaction();
     var fields = Branch.encodeAll(branches, client.payloads);
     rejectNesting();
     ObjectNode body = options.deepCopy().putPOJO("branches", fields);
@@ -235,8 +249,10 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
    * @throws TransactionCancelled if the transaction is cancelled
    * @throws RequestRefused if a request is rejected, for example because it is invalid
    * @throws OutcomeUnknown if the transaction may be confirmed; retry with the same xid
+   * @throws IllegalStateException inside a writable Spring transaction; see {@link #independent}
    */
   public <R, E extends Exception> R run(Block<R, E> block) throws E {
+    rejectLocalTransaction();
     ensureSpan();
     try (this) {
       try (var bound = ThreadScope.get().withOptional(false).bind()) {
@@ -256,14 +272,16 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
    * @throws TransactionCancelled if the transaction is cancelled
    * @throws RequestRefused if a request is rejected, for example because it is invalid
    * @throws OutcomeUnknown if the transaction may be confirmed; retry with the same xid
+   * @throws IllegalStateException inside a writable Spring transaction, after a rollback of the
+   *     Tries; see {@link #independent}
    */
   public synchronized Outcome commit(Branch... messages) {
+    rejectLocalTransaction();
     Arrays.stream(messages).forEach(this::add);
     // The commit waits for the Confirms, but not for the deliveries.
     if (branchIds.size() > deliveries.size() || hasSuccessfulCalls()) {
       requireMayWait();
     }
-    Client.warnInsideLocalTransaction();
     end();
     if (!isDeclared() && branchIds.isEmpty()) {
       preventCommit("the block has no branch; " + DECLARE);
@@ -420,6 +438,18 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       // The block may catch this exception, and no rollback follows a refused first Try.
       TransactionResult.ofError(cancelled).end(span, cancelled);
       throw cancelled;
+    }
+  }
+
+  /** Rolls back and throws if the caller's rows could still be rolled back after the decision. */
+  private void rejectLocalTransaction() {
+    if (permitsLocalTransaction || !CallerState.CURRENT.hasUncommittedTransaction()) {
+      return;
+    }
+    var error = new IllegalStateException(INSIDE_LOCAL_TRANSACTION.formatted(xid()));
+    failure = error;
+    try (this) {
+      throw error;
     }
   }
 

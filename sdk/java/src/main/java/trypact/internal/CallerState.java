@@ -18,13 +18,21 @@ public interface CallerState {
   /** That of Spring if the application has Spring. Otherwise no local transaction is visible. */
   CallerState CURRENT = load();
 
-  /** Whether the thread has an open local transaction. */
+  /** Whether the thread has a local transaction, including its after-commit callbacks. */
   default boolean isInLocalTransaction() {
     return false;
   }
 
   /** Whether that transaction is declared as read-only. */
   default boolean isReadOnly() {
+    return false;
+  }
+
+  /**
+   * Whether the thread is known to be in a writable transaction that can still be rolled back. The
+   * fence's transaction does not count, and neither does that of a test.
+   */
+  default boolean hasUncommittedTransaction() {
     return false;
   }
 

@@ -57,7 +57,8 @@ final class CommitCheck {
 
   private boolean followSpringHooks() {
     if (!TransactionSynchronizationManager.isSynchronizationActive()
-        || TransactionSynchronizationManager.getSynchronizations().isEmpty()) {
+        || TransactionSynchronizationManager.getSynchronizations().stream()
+            .allMatch(OpenTransaction::isMarker)) {
       return false;
     }
     var check =

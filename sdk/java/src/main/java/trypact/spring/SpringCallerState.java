@@ -34,6 +34,11 @@ final class SpringCallerState implements CallerState {
   }
 
   @Override
+  public boolean hasUncommittedTransaction() {
+    return OpenTransaction.exists();
+  }
+
+  @Override
   public Holder holderOf(Supplier<List<DataSource>> pools) {
     Map<Object, Object> resources = TransactionSynchronizationManager.getResourceMap();
     if (resources.isEmpty() || !HAS_JDBC) {

@@ -135,7 +135,7 @@ final class SpringScope {
   static Object intercept(MethodInvocation call) throws Throwable {
     SpringScope scope = CURRENT.get();
     if (scope == null) {
-      return call.proceed();
+      return OpenTransaction.intercept(call);
     }
     return switch (call.getMethod().getName()) {
       case "getTransaction" -> scope.begin(call);

@@ -138,6 +138,7 @@ public final class SpringTransactions implements LocalTransactions {
         throw new IllegalStateException(
             "the transaction manager does not manage this DataSource; pass the one that it uses");
       }
+      OpenTransaction.exempt(status);
       Connection connection = held.getConnection();
       var routing = new RouterCheck(router, hasReplicas);
       var scope = new SpringScope(manager, definition, status, held, routing, call.isCancellable());

@@ -35,6 +35,9 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.junit.jupiter.api.function.Executable;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.transaction.support.TransactionTemplate;
 import trypact.BranchState;
 import trypact.Decision;
 import trypact.Kind;
@@ -47,6 +50,7 @@ import trypact.participant.LocalTransactions;
 import trypact.participant.Participant;
 import trypact.participant.Refuse;
 import trypact.participant.Work;
+import trypact.spring.TransactionGuard;
 
 /**
  * Needs a coordinator at TRYPACT_URL. It has the participant {@code bank} with the tcc action
@@ -452,6 +456,22 @@ class ClientTest {
       FAULTS.add(problem(400, "INVALID_ARGUMENT"));
       assertThrows(RequestRefused.class, transaction::commit);
     }
+    assertEquals(Decision.CANCEL, client.get(xid).decision());
+  }
+
+  @Test
+  void commitRollsBackInsideASpringTransaction() {
+    var source = new DriverManagerDataSource(database.toString());
+    var local =
+        new TransactionTemplate(TransactionGuard.of(new DataSourceTransactionManager(source)));
+    var transaction = client.transaction("pay", xid).timeout(Duration.ofMinutes(2));
+
+    local.executeWithoutResult(
+        status -> {
+          transaction.add(debit("ok"));
+          assertThrows(IllegalStateException.class, transaction::commit);
+        });
+
     assertEquals(Decision.CANCEL, client.get(xid).decision());
   }
 

@@ -44,6 +44,7 @@ class OrderApplicationTest {
 
   private static final String IN_VIEW = "spring.jpa.open-in-view=false";
   private static final String IN_TRANSACTION = "remove @Transactional";
+  private static final String UNCOMMITTED = "write your rows in a local pivot";
   private static final int TOMCAT_THREADS = 200;
   private static final HttpClient HTTP =
       HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
@@ -100,9 +101,12 @@ class OrderApplicationTest {
       for (String step : List.of("add", "execute", "commit", "call")) {
         assertPlaced("other_pool", step);
       }
-      for (String holder : List.of("query", "transaction")) {
-        assertPlaced(holder, "message");
-        assertPlaced(holder, "commit_message");
+      for (String step : List.of("message", "commit_message")) {
+        assertPlaced("query", step);
+        assertPlaced("read_only", step);
+      }
+      for (String step : List.of("execute", "pivot", "commit", "message", "commit_message")) {
+        assertRejected(UNCOMMITTED, "transaction", step);
       }
       assertPlaced("nothing", "free");
 
