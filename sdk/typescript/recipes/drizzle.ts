@@ -1,11 +1,20 @@
-import { eq, inArray, sql } from "drizzle-orm";
+import { eq, inArray, type SQL, sql } from "drizzle-orm";
 import * as mysql from "drizzle-orm/mysql-core";
 import { drizzle as onMySql } from "drizzle-orm/mysql2";
 import { drizzle as onPostgres } from "drizzle-orm/node-postgres";
 import * as pg from "drizzle-orm/pg-core";
+import { createPool } from "mysql2";
 import { Participant } from "trypact";
 
-import { isPostgres, mysqlPool, postgresPool, serve, url } from "./stock.js";
+import {
+  isPostgres,
+  poolWithoutAutocommit,
+  postgresPool,
+  serve,
+  serveSaves,
+  url,
+} from "./stock.js";
+import { DRIZZLE_WAYS, serveWays } from "./ways.js";
 
 // The two databases have different types, and the compiler checks the recipe for both.
 if (isPostgres) {
@@ -29,13 +38,14 @@ if (isPostgres) {
     },
   });
   serve("drizzle_global", shop, { raw: (_, text) => db.execute(text) });
+  serveWays("drizzle", shop, DRIZZLE_WAYS);
 } else {
   const stock = mysql.mysqlTable("stock", {
     sku: mysql.text(),
     free: mysql.int(),
     held: mysql.int(),
   });
-  const db = onMySql(mysqlPool());
+  const db = onMySql(url);
   const shop = new Participant({
     run: (work) => db.transaction(work),
     query: (tx, ...statement) => tx.execute(sql(...statement)),
@@ -50,17 +60,29 @@ if (isPostgres) {
       return [() => builder, () => builder.execute(), () => prepared.execute()];
     },
   });
-  const application = onMySql(url);
-  serve("drizzle_global", shop, { raw: (_, text) => application.execute(text) });
+  serve("drizzle_global", shop, { raw: (_, text) => db.execute(text) });
+  serveWays("drizzle", shop, DRIZZLE_WAYS);
+  serveSaves("drizzle", (text) => db.execute(text));
 
-  // Two mistakes.
-  const withAutocommit = new Participant({
-    run: (work) => application.transaction(work),
+  // The setting that 0.7.0 has required, with the recipe and with an ORM that has none.
+  const manual = onMySql(poolWithoutAutocommit());
+  const withSetting = new Participant({
+    run: (work) => manual.transaction(work),
     query: (tx, ...statement) => tx.execute(sql(...statement)),
   });
-  serve("autocommit", withAutocommit, { raw: (tx, text) => tx.execute(text) });
+  serve("with_setting", withSetting, { raw: (tx, text) => tx.execute(text) });
+  const asUnknownOrm = (orm: typeof manual) =>
+    new Participant({
+      run: (work) =>
+        orm.transaction((tx) => work({ send: async (text: SQL | string) => tx.execute(text) })),
+      query: (tx, ...statement) => tx.send(sql(...statement)),
+    });
+  serve("unknown_orm", asUnknownOrm(manual), { raw: (tx, text) => tx.send(text) });
+
+  // Two mistakes.
+  serve("autocommit", asUnknownOrm(onMySql(createPool(url))), { raw: (tx, text) => tx.send(text) });
   const withoutBegin = new Participant({
-    run: (work) => work(db),
+    run: (work) => work(manual),
     query: (tx, ...statement) => tx.execute(sql(...statement)),
   });
   serve("no_begin", withoutBegin, { raw: (tx, text) => tx.execute(text) });

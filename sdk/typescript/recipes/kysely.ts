@@ -2,16 +2,14 @@ import { Kysely, MysqlDialect, PostgresDialect, sql } from "kysely";
 import { createPool } from "mysql2";
 import { Participant } from "trypact";
 
-import { type Change, isPostgres, mysqlPool, postgresPool, serve, url } from "./stock.js";
+import { type Change, isPostgres, postgresPool, serve, serveSaves, url } from "./stock.js";
+import { KYSELY_SAVEPOINT_WAYS, KYSELY_WAYS, serveWays } from "./ways.js";
 
 const db = new Kysely<{ stock: Change }>({
   dialect: isPostgres
     ? new PostgresDialect({ pool: postgresPool() })
-    : new MysqlDialect({ pool: mysqlPool() }),
+    : new MysqlDialect({ pool: createPool(url) }),
 });
-const application: typeof db = isPostgres
-  ? db
-  : new Kysely({ dialect: new MysqlDialect({ pool: createPool(url) }) });
 const raw = (tx: typeof db, text: string) => sql.raw(text).execute(tx);
 const updateOf = (tx: typeof db, { sku, free, held }: Change) =>
   tx
@@ -38,7 +36,9 @@ async function derive(tx: typeof db, change: Change) {
     query: (tx, ...statement) => sql(...statement).execute(tx),
   });
   serve("kysely", shop, { raw, move, derive });
-  serve("kysely_global", shop, { raw: (_, text) => raw(application, text) });
+  serveWays("kysely", shop, KYSELY_WAYS);
+  serveSaves("kysely", (text) => raw(db, text));
+  serve("kysely_global", shop, { raw: (_, text) => raw(db, text) });
 }
 
 const shop = new Participant({
@@ -51,6 +51,7 @@ const shop = new Participant({
     }),
   query: (tx, ...statement) => sql(...statement).execute(tx),
 });
+serveWays("kysely_savepoints", shop, KYSELY_SAVEPOINT_WAYS);
 serve("kysely_savepoints", shop, {
   raw,
   move,

@@ -21,7 +21,7 @@ import { DataSource } from "typeorm";
 
 import { PrismaClient as MySqlClient } from "./generated/mysql/client.js";
 import { PrismaClient } from "./generated/postgresql/client.js";
-import { isPostgres, mysqlPool, postgresPool, url } from "./stock.js";
+import { isPostgres, postgresPool, url } from "./stock.js";
 
 const TIMEOUT_MS = 300_000;
 const SLOW_QUERY = isPostgres ? "SELECT 1 FROM pg_sleep(0.2)" : "SELECT SLEEP(0.2)";
@@ -56,7 +56,7 @@ const LAYERS: Record<string, () => Promise<Layer>> = {
     };
   },
   async drizzle() {
-    const db: any = isPostgres ? onPostgres(postgresPool()) : onMySql(mysqlPool());
+    const db: any = isPostgres ? onPostgres(postgresPool()) : onMySql(createPool(url));
     return ormLayer({
       run: (work) => db.transaction(work),
       query: (tx, ...statement) => tx.execute(drizzleSql(...statement)),
@@ -65,7 +65,7 @@ const LAYERS: Record<string, () => Promise<Layer>> = {
   async kysely() {
     const dialect = isPostgres
       ? new PostgresDialect({ pool: postgresPool() })
-      : new MysqlDialect({ pool: mysqlPool() });
+      : new MysqlDialect({ pool: createPool(url) });
     const db = new Kysely({ dialect });
     return ormLayer({
       run: (work) => db.transaction().execute(work),
@@ -73,10 +73,9 @@ const LAYERS: Record<string, () => Promise<Layer>> = {
     });
   },
   async prisma() {
-    const options = `acquireTimeout=${TIMEOUT_MS}&sessionVariables={"autocommit":0}`;
     const prisma: any = isPostgres
       ? new PrismaClient({ adapter: new PrismaPg(url) })
-      : new MySqlClient({ adapter: new PrismaMariaDb(`${url}?${options}`) });
+      : new MySqlClient({ adapter: new PrismaMariaDb(`${url}?acquireTimeout=${TIMEOUT_MS}`) });
     return ormLayer({
       run: (work) => prisma.$transaction(work, { maxWait: TIMEOUT_MS, timeout: TIMEOUT_MS }),
       query: (tx, ...statement) => tx.$queryRaw(...statement),

@@ -4,17 +4,14 @@ import { Participant } from "trypact";
 
 import { PrismaClient as MySqlClient } from "./generated/mysql/client.js";
 import { PrismaClient } from "./generated/postgresql/client.js";
-import { isPostgres, serve, url } from "./stock.js";
+import { isPostgres, serve, serveSaves, url } from "./stock.js";
+import { PRISMA_EXTENSION_WAYS, prismaWays, serveWays, withExtension } from "./ways.js";
 
 function onMySql(url: string) {
   const adapter = new PrismaMariaDb(url, { useTextProtocol: true });
   return new MySqlClient({ adapter }) as unknown as PrismaClient;
 }
-const participantUrl = `${url}?sessionVariables={"autocommit":0}`;
-const prisma = isPostgres
-  ? new PrismaClient({ adapter: new PrismaPg(url) })
-  : onMySql(participantUrl);
-const application = isPostgres ? prisma : onMySql(url);
+const prisma = isPostgres ? new PrismaClient({ adapter: new PrismaPg(url) }) : onMySql(url);
 
 const shop = new Participant({
   run: (work) => prisma.$transaction(work, { maxWait: 30_000, timeout: 60_000 }),
@@ -34,7 +31,17 @@ serve("prisma", shop, {
     return [() => lazy, () => stock.update({ where: { sku }, data })];
   },
 });
-serve("prisma_global", shop, { raw: (_, sql) => application.$executeRawUnsafe(sql) });
+serve("prisma_global", shop, { raw: (_, sql) => prisma.$executeRawUnsafe(sql) });
+serveSaves("prisma", (sql) => prisma.$executeRawUnsafe(sql));
+
+const extended = withExtension(prisma);
+const extendedShop = new Participant({
+  run: (work) => extended.$transaction(work, { maxWait: 30_000, timeout: 60_000 }),
+  query: (tx, ...statement) => tx.$queryRaw(...statement),
+});
+serveWays("prisma", shop, prismaWays(prisma));
+serve("prisma_extended", extendedShop, { raw: (tx, sql) => tx.$executeRawUnsafe(sql) });
+serveWays("prisma_extended", extendedShop, PRISMA_EXTENSION_WAYS);
 
 const hasty = new Participant({
   run: (work) => prisma.$transaction(work, { timeout: 300 }),

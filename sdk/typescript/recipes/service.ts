@@ -59,6 +59,6 @@ async function listen(name: string, server: Server, port = 0) {
 }
 
 const server = createServer((request, response) =>
-  listeners.get(request.url!.slice(1))!(request, response),
+  listeners.get(request.url!.slice(1).split("?")[0]!)!(request, response),
 );
 await listen("listening", server, Number(process.env.PORT));

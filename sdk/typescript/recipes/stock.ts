@@ -17,8 +17,8 @@ export function postgresPool() {
     .on("connect", (client) => client.on("error", () => {})); // in use: its next query fails
 }
 
-/** Returns a pool for a participant with Drizzle or Kysely. */
-export function mysqlPool() {
+/** Returns a pool with the setting that only an ORM without a recipe needs. */
+export function poolWithoutAutocommit() {
   const handlerPool = createPool(url);
   handlerPool.on("connection", (connection) => connection.query("SET autocommit = 0"));
   return handlerPool;
@@ -109,7 +109,14 @@ function serveBasket<C>(name: string, shop: Participant<C>, layer: DataLayer<C>)
       await Promise.all([() => layer.raw(tx, needs), ...writes].map(start));
       return writes.length;
     }
-    if (then === "forget await") return writes.map((write) => start(write).catch(ignore)).length;
+    if (then.startsWith("forget ")) {
+      const nested = () =>
+        layer.nest?.(tx, (inner) => repeat(() => layer.raw(inner, update(change))));
+      const chosen = [...writes, ...(layer.nest ? [nested] : [])][Number(then.slice(7))];
+      // As in `forEach(async ...)`, a rejection would end the process.
+      if (chosen) void start(async () => chosen()).then(() => start(async () => chosen()));
+      return chosen ? "forgotten" : "no such write";
+    }
     leftovers.push(...(await writesOf(tx)));
     if (then.startsWith("nest")) {
       await new Promise((entered) => {
@@ -127,6 +134,20 @@ function serveBasket<C>(name: string, shop: Participant<C>, layer: DataLayer<C>)
     throw then.endsWith("refuse") ? new Refuse("SOLD_OUT") : new Error("late");
   }
   shop.tcc(`${name}.basket`, { try: take, confirm: async () => {}, cancel: async () => {} });
+}
+
+/**
+ * Serves /NAME_saves?SKU, a route of the application that shares the participant's pool. It writes
+ * on all connections at once, and responds with the number of writes that have succeeded.
+ */
+export function serveSaves(name: string, raw: (sql: string) => PromiseLike<unknown>) {
+  listeners.set(`${name}_saves`, async (request, response) => {
+    const sku = request.url!.split("?")[1];
+    // The write counts only on a connection that has its usual settings.
+    const sql = `UPDATE stock SET held = held + (@@completion_type = 'NO_CHAIN') WHERE sku = '${sku}'`;
+    const writes = await Promise.allSettled(Array.from({ length: 20 }, async () => raw(sql)));
+    response.end(String(writes.filter(({ status }) => status === "fulfilled").length));
+  });
 }
 
 /** Logs the committed row from another connection, and fails if a transaction still locks it. */

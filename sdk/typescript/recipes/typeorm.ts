@@ -1,7 +1,8 @@
 import { Participant, type LocalTransactions } from "trypact";
 import { DataSource, type EntityManager, EntitySchema } from "typeorm";
 
-import { type Change, ignore, isPostgres, serve, update, url } from "./stock.js";
+import { type Change, ignore, isPostgres, serve, serveSaves, update, url } from "./stock.js";
+import { inTransaction, serveWays, TYPEORM_WAYS } from "./ways.js";
 
 const Stock = new EntitySchema<Change>({
   name: "stock",
@@ -34,9 +35,12 @@ serve("typeorm", shop, {
       () => repository.update({ sku }, values),
       () => builder.execute(),
       () => runner.query(update(change)),
+      () => manager.connection.createQueryRunner().query(update(change)),
     ];
   },
 });
+serveWays("typeorm", shop, TYPEORM_WAYS);
+serveSaves("typeorm", (sql) => source.query(sql));
 serve("typeorm_global", shop, { raw: (_, sql) => source.query(sql) });
 
 // A subscriber that fails before the commit must still prevent it.
@@ -44,10 +48,37 @@ source.subscribers.push({
   async beforeTransactionCommit({ queryRunner }) {
     if (queryRunner.data.beforeCommit) await queryRunner.query(queryRunner.data.beforeCommit);
   },
+  afterTransactionCommit({ dataSource, queryRunner }) {
+    const { afterCommit } = queryRunner.data;
+    if (afterCommit) setImmediate(() => dataSource.query(afterCommit));
+  },
 });
 serve("typeorm_subscriber", shop, {
   move: (manager, change) => manager.query(update(change)),
   raw: async (manager, sql) => (manager.queryRunner!.data.beforeCommit = sql),
+});
+
+// The application's own data source stays apart from the handler's transaction.
+shop.saga<string>("typeorm.afterwards", {
+  async try(manager, { payload: sku }) {
+    const statement = update({ sku, free: -1, held: 1 });
+    manager.queryRunner!.data.afterCommit = statement;
+    setImmediate(() => source.query(statement));
+  },
+  cancel: async () => {},
+});
+
+// Each line of a cart has its own query runner, and the line named by `then` is rolled back.
+shop.saga<{ sku: string; then: string }>("typeorm.lines", {
+  async try(manager, { payload: { sku, then } }) {
+    const take = (line: string) =>
+      inTransaction(manager.connection.createQueryRunner(), async (runner) => {
+        await runner.query(update({ sku, free: -1, held: 1 }));
+        if (line === then) throw new Error("sold out");
+      });
+    await Promise.allSettled(["first", "second"].map(take));
+  },
+  cancel: async () => {},
 });
 
 // Mostly mistakes. Those with `as never` compile only in JavaScript.

@@ -1,11 +1,14 @@
 // Calls the routines of the fence in the application's local transactions.
 
+import { AUTOCOMMIT_IS_ON, AUTOCOMMIT_STATE } from "./autocommit.js";
+import { RESTORE_IN_ORM, ROLLBACK_IN_ORM, SUSPEND_IN_ORM } from "./autocommit.js";
 import type { Envelope } from "./call.js";
 import { storable, UNICODE_ON_MYSQL, UNICODE_ON_POSTGRESQL, withReason } from "./character-sets.js";
+import { guard, writesNothingAtCommit } from "./guards.js";
 import { Loan, type OnError } from "./loan.js";
 import type { Done, LocalTransactions, Work } from "./local-transactions.js";
 import { LockWaits } from "./lock-waits.js";
-import { asNewSender, guardRunner, queryRunnerOf } from "./typeorm.js";
+import { asNewSender, lendRunner, queryRunnerOf } from "./typeorm.js";
 
 /** The database has not responded, or has rejected the commit. */
 export class DatabaseUnavailable extends Error {
@@ -126,6 +129,8 @@ export interface Session<C> {
   value(statement: string): Promise<string | null>;
   /** Returns a text with escapes for the characters that the connection lacks. */
   storable(text: string): Promise<string>;
+  /** Turns MySQL's autocommit off. The session then commits at its end, before the ORM does. */
+  suspendAutocommit(): Promise<void>;
   /** Returns the text that a routine returns. */
   call(routine: string, ...values: string[]): Promise<string | null>;
 }
@@ -139,13 +144,6 @@ const NO_CONNECTION =
   "the database is unavailable, or its pool has had no free connection in time. Give the " +
   "Participant a pool or an ORM client of its own, because requests that wait for a handler can " +
   "hold all connections of a shared pool";
-
-const AUTOCOMMIT_STATE = "SELECT IF(@@autocommit, 'on', 'off')";
-const AUTOCOMMIT_IS_ON =
-  "trypact: the participant's ORM client must have autocommit off, or MySQL would commit the " +
-  "statements that follow a deadlock. Create a client that only the participant uses. For " +
-  'Drizzle or Kysely, call pool.on("connection", (connection) => connection.query("SET ' +
-  'autocommit = 0")) on its new pool; for Prisma, add sessionVariables={"autocommit":0} to its URL';
 
 // Undoes the limit that trypact_enter sets on MySQL, where it outlasts a rollback.
 const RESTORE_LOCK_WAIT =
@@ -231,21 +229,13 @@ export class Fence<C> {
     const { transaction, isMySql, value } = session;
     const loan = new Loan(onError);
     const runner = queryRunnerOf(transaction);
-    if (runner) {
-      await guardRunner(runner, loan, isMySql);
-      return asNewSender(() =>
-        loan.run(transaction, async (db) => {
-          const result = await business(db);
-          // The runner sees single statements, and a `save` without `await` must not commit in part.
-          await loan.idle();
-          return result;
-        }),
-      );
+    const run = () => loan.run(() => business(guard(transaction, loan)));
+    if (runner) return lendRunner(runner, loan, isMySql, run);
+    if (isMySql && !this.isPool) {
+      if (writesNothingAtCommit(transaction)) await session.suspendAutocommit();
+      else if ((await value(AUTOCOMMIT_STATE)) !== "off") throw new TypeError(AUTOCOMMIT_IS_ON);
     }
-    if (isMySql && !this.isPool && (await value(AUTOCOMMIT_STATE)) !== "off") {
-      throw new TypeError(AUTOCOMMIT_IS_ON);
-    }
-    return loan.run(transaction, business);
+    return run();
   }
 
   /**
@@ -297,6 +287,12 @@ export class Fence<C> {
       });
       return withReason(routine, onlyValue(rows), isUnicode);
     };
+    let isSuspended = false;
+    const suspendAutocommit = async () => {
+      await query([SUSPEND_IN_ORM]);
+      isSuspended = true;
+    };
+    let result: T;
     try {
       const hasSavepoint = this.isPool && this.#isMySql === false;
       if (!hasSavepoint) await query(["SAVEPOINT trypact_work"]);
@@ -305,24 +301,43 @@ export class Fence<C> {
       await this.#verifyBegin(query);
       const send = (statement: string) => query([statement]);
       const value = (statement: string) => send(statement).then(onlyValue);
-      const session = { transaction, isMySql: this.#isMySql, send, value, call };
-      const result = await body({ ...session, storable: (text) => storable(text, isUnicode) });
+      const session = { transaction, isMySql: this.#isMySql, send, value, call, suspendAutocommit };
+      result = await body({ ...session, storable: (text) => storable(text, isUnicode) });
       // On PostgreSQL, trypact_ok and its variants have proved the same.
       const isProved = !this.#isMySql && lastRoutine.startsWith("trypact_ok");
       if (!isProved) await query(["RELEASE SAVEPOINT trypact_work"]);
-      return result;
     } catch (error) {
-      if (this.#isMySql) await query([RESTORE_LOCK_WAIT]).catch(() => {});
-      await query(["ROLLBACK TO SAVEPOINT trypact_work"]).catch(async () => {
-        // This fails too if the connection is lost, or the ORM has taken it away at its timeout.
-        await query(["ROLLBACK"]).catch((failure) => {
-          throw new DatabaseUnavailable([error, failure]);
-        });
-        // On MySQL, a deadlock ends the transaction, which is no mistake of the application.
-        if (!isConflict(error)) throw new TransactionEnded(error);
-      });
-      throw error;
+      throw await this.#rollBack(query, error, isSuspended);
     }
+    if (isSuspended) {
+      await query([RESTORE_IN_ORM]).catch((cause) => {
+        throw new DatabaseUnavailable(cause);
+      });
+    }
+    return result;
+  }
+
+  /** Undoes the work that has failed with `error`, and returns the error to report. */
+  async #rollBack(query: Query, error: unknown, isSuspended: boolean): Promise<unknown> {
+    if (this.#isMySql) await query([RESTORE_LOCK_WAIT]).catch(() => {});
+    const hasEnded = await query(["ROLLBACK TO SAVEPOINT trypact_work"]).then(
+      () => false,
+      () => true,
+    );
+    try {
+      if (isSuspended) {
+        // The restore would commit what `run` has written before the savepoint.
+        await query([ROLLBACK_IN_ORM]);
+        await query([RESTORE_IN_ORM]);
+      } else if (hasEnded) {
+        await query(["ROLLBACK"]);
+      }
+    } catch (failure) {
+      // The connection is lost, or the ORM has taken it away at its timeout.
+      return new DatabaseUnavailable([error, failure]);
+    }
+    // On MySQL, a deadlock ends the transaction, which is no mistake of the application.
+    return hasEnded && !isConflict(error) ? new TransactionEnded(error) : error;
   }
 }
 

@@ -1,4 +1,4 @@
-// Keeps the statements of business code inside the fence's transaction.
+// Keeps the statements of business code from outlasting the fence's transaction.
 //
 // When one function in a `Promise.all` throws, the others continue. Their statements would run after
 // the rollback: in autocommit mode, or in the transaction of the connection's next user. See
@@ -7,13 +7,14 @@
 import { setImmediate } from "node:timers/promises";
 
 export type OnError = (error: unknown, elapsedMs: number) => void;
-type Name = string | symbol;
 
 const ENDED = "trypact: the handler has ended, so its connection is gone";
 const OPEN_NESTED =
-  "trypact: the handler has returned before its nested transaction has ended; await that transaction";
-// Drizzle exports this symbol as `entityKind`.
-const DRIZZLE_CLASS = Symbol.for("drizzle:entityKind");
+  "trypact: the handler has returned before its nested transaction has ended; await that " +
+  "transaction, or commit it";
+const NOT_AWAITED =
+  "trypact: the handler has returned before one of its statements has ended; await each " +
+  "statement, and use a for loop or Promise.all instead of forEach";
 
 /** The use of a transaction by one run of a handler, or of a completer's effect. */
 export class Loan {
@@ -21,51 +22,80 @@ export class Loan {
   readonly #inFlight = new Set<Promise<unknown>>();
   /** For each nested transaction whose function is running, a function that makes it roll back. */
   readonly #nested = new Set<() => void>();
-  #hasEnded = false;
-  #hasAbortedNested = false;
+  readonly #savepoints = new Set<object>();
+  #state: "running" | "returned" | "ended" = "running";
+  /** The first reason why the transaction must not commit. */
+  #mistake: Error | undefined;
+  #onProgress = () => {};
 
   /** @param onError receives the error of each operation, even if the business code catches it */
   constructor(onError: OnError) {
     this.#onError = onError;
   }
 
-  /** Runs business code, and returns when none of its operations is in flight or can start. */
-  async run<C, T>(transaction: C, business: (db: C) => Promise<T>): Promise<T> {
+  /**
+   * Runs business code, and returns when none of its operations is in flight or can start. Throws
+   * if the code has returned before its operations, because it cannot have checked their results.
+   */
+  async run<T>(business: () => Promise<T>): Promise<T> {
     let result: T;
     try {
-      result = await business(this.#guardTransaction(transaction));
+      result = await business();
+      await this.#finishLeftovers();
     } finally {
       this.end();
       // One operation of an ORM can have several statements.
       await Promise.allSettled(this.#inFlight);
     }
-    // The rollback to its savepoint has also undone the handler's other writes since then.
-    if (this.#hasAbortedNested && !(result instanceof Error)) throw new Error(OPEN_NESTED);
+    if (this.#mistake) throw result instanceof Error ? result : this.#mistake;
     return result;
   }
 
-  /** Waits for the operations in flight and their successors, unless a nested transaction is open. */
-  async idle(): Promise<void> {
+  /**
+   * Detects the operations that the business code has not awaited, and lets them and their
+   * successors finish before the rollback. Nothing awaits them, so a rejection would end the process.
+   */
+  async #finishLeftovers(): Promise<void> {
+    if (this.#state === "ended") return;
+    this.#state = "returned";
+    if (this.#nested.size + this.#savepoints.size > 0) this.preventCommit(OPEN_NESTED);
+    if (this.#inFlight.size > 0) this.preventCommit(NOT_AWAITED);
+    // An ORM may start an operation some microtasks after its call.
     await setImmediate();
-    while (this.#inFlight.size > 0 && this.#nested.size === 0) {
-      await Promise.allSettled(this.#inFlight);
+    // A nested transaction is in flight too, but its function may be waiting for anything.
+    while (this.#inFlight.size > this.#nested.size) {
+      await new Promise<void>((resolve) => (this.#onProgress = resolve));
       await setImmediate();
     }
   }
 
+  /** Makes the run fail even if the business code returns. Returns the error with this message. */
+  preventCommit(message: string): Error {
+    const error = new Error(message);
+    this.#mistake ??= error;
+    return error;
+  }
+
   /** Rejects all further operations. */
   end(): void {
-    this.#hasEnded = true;
+    this.#state = "ended";
     for (const abort of this.#nested) abort();
   }
 
   /** Starts an operation unless the loan has ended. */
-  async send(start: () => unknown): Promise<unknown> {
-    if (this.#hasEnded) throw new Error(ENDED);
-    return this.#track(Promise.resolve(start()));
+  async send<T>(start: () => T | PromiseLike<T>): Promise<T> {
+    return this.call(() => Promise.resolve(start())) as Promise<T>;
+  }
+
+  /** Calls a method unless the loan has ended. If it returns a promise, it has begun an operation. */
+  call(method: () => unknown): unknown {
+    if (this.#state === "ended") throw new Error(ENDED);
+    const result = method();
+    return isEager(result) ? this.#track(result) : result;
   }
 
   async #track(operation: Promise<unknown>): Promise<unknown> {
+    if (this.#state === "returned") this.preventCommit(NOT_AWAITED);
     const startedAt = performance.now();
     this.#inFlight.add(operation);
     try {
@@ -75,118 +105,35 @@ export class Loan {
       throw error;
     } finally {
       this.#inFlight.delete(operation);
+      this.#onProgress();
     }
-  }
-
-  #guardTransaction<C>(transaction: C): C {
-    const isBuilder = builderTestOf(transaction);
-    const guardModel = (value: unknown) =>
-      hasMethod(value, "findMany") ? this.#guardModel(value, isBuilder) : value;
-    return intercept(
-      transaction,
-      (proceed, name, values) => {
-        if (name === "transaction" || name === "$transaction") {
-          values.forEach((value, index) => {
-            if (typeof value === "function") values[index] = (inner: C) => this.#nest(inner, value);
-          });
-        }
-        return this.#call(proceed, name, isBuilder);
-      },
-      (value, name) =>
-        name === "query" && isDrizzle(transaction)
-          ? intercept(value, (proceed) => proceed(), guardModel)
-          : guardModel(value),
-    );
-  }
-
-  /** Guards Prisma's `tx.stock`, whose extensions use `this`, or Drizzle's `tx.query.stock`. */
-  #guardModel(model: any, isBuilder: BuilderTest): unknown {
-    const view: unknown = intercept(model, (_, name, values) =>
-      this.#call(() => Reflect.apply(model[name], view, values), name, isBuilder),
-    );
-    return view;
-  }
-
-  #guardBuilder<B>(builder: B, isBuilder: BuilderTest): B {
-    return intercept(builder, (proceed, name, values) => {
-      const isOfPromise = name === "then" || name === "catch" || name === "finally";
-      // Kysely's builders are not promises: their `then` is the THEN of a CASE expression.
-      if (!isOfPromise || !hasMethod(builder, "catch")) return this.#call(proceed, name, isBuilder);
-      // These methods send the statement. Their callbacks are not part of the operation.
-      const sent = this.send(() => (builder as PromiseLike<unknown>).then((rows) => rows));
-      return Reflect.apply(sent[name], sent, values);
-    });
-  }
-
-  /** Calls a method, and guards its result if that can send further statements. */
-  #call(proceed: () => unknown, name: Name, isBuilder: BuilderTest): unknown {
-    if (this.#hasEnded) throw new Error(ENDED);
-    const result = proceed();
-    // Other thenables are lazy, so awaiting them here would send them too early.
-    if (!(result instanceof Promise) || result.constructor !== Promise) {
-      return isBuilder(result) ? this.#guardBuilder(result, isBuilder) : result;
-    }
-    return this.#track(result).then((value) => {
-      // A prepared statement of mysql2, or a savepoint of Kysely.
-      const canSend = (name === "prepare" && hasMethod(value, "execute")) || isKysely(value);
-      return canSend ? this.#guardTransaction(value) : value;
-    });
   }
 
   /** Runs the function of a nested transaction, but fails as soon as the loan ends. */
-  #nest(inner: unknown, work: Function): Promise<unknown> {
+  nest(work: () => unknown): Promise<unknown> {
     return new Promise((resolve, reject) => {
       const abort = () => {
-        this.#hasAbortedNested = true;
+        // The rollback to its savepoint also undoes the handler's other writes since then.
+        this.preventCommit(OPEN_NESTED);
         reject(new Error(ENDED));
       };
-      if (this.#hasEnded) return abort();
-      const running = Promise.resolve(work(this.#guardTransaction(inner)));
+      if (this.#state === "ended") return abort();
+      const running = Promise.resolve(work());
       this.#nested.add(abort);
+      this.#onProgress();
       running.finally(() => this.#nested.delete(abort)).then(resolve, reject);
     });
   }
+
+  /** Counts a nested transaction that has no function. Call the result when it has ended. */
+  noteSavepoint(): () => void {
+    const savepoint = {};
+    this.#savepoints.add(savepoint);
+    return () => this.#savepoints.delete(savepoint);
+  }
 }
 
-/** Whether the result of a synchronous method is a query builder, and not the application's data. */
-type BuilderTest = (result: unknown) => boolean;
-
-function builderTestOf(transaction: unknown): BuilderTest {
-  const isPrisma = hasMethod(transaction, "$queryRaw");
-  if (isPrisma) return (result) => hasMethod(result, "then");
-  if (!isDrizzle(transaction) && !isKysely(transaction)) return () => false;
-  // These two have no entities. Kysely's syntax trees are frozen, and a stream must be able to end.
-  return (result) =>
-    result instanceof Object && !Object.isFrozen(result) && !(Symbol.asyncIterator in result);
-}
-
-function isDrizzle(value: unknown): boolean {
-  return value instanceof Object && DRIZZLE_CLASS in value.constructor;
-}
-
-function isKysely(value: unknown): boolean {
-  return hasMethod(value, "selectFrom");
-}
-
-export function hasMethod(value: unknown, name: string): boolean {
-  return typeof (value as Record<string, unknown> | undefined)?.[name] === "function";
-}
-
-/** Returns a view of an object. Method calls pass through `around`, other properties through `read`. */
-export function intercept<C>(
-  object: C,
-  around: (proceed: () => unknown, name: Name, values: unknown[]) => unknown,
-  read: (value: unknown, name: Name) => unknown = (value) => value,
-): C {
-  return new Proxy(object as C & object, {
-    get(target, name) {
-      const value: unknown = Reflect.get(target, name);
-      if (typeof value !== "function") return read(value, name);
-      if (name === "constructor") return value;
-      // A proxy keeps the properties of a function, such as Kysely's `fn.count`.
-      return new Proxy(value, {
-        apply: (_, __, values) => around(() => Reflect.apply(value, target, values), name, values),
-      });
-    },
-  });
+/** Whether a value is a running operation. Other thenables send their statement only if awaited. */
+export function isEager(value: unknown): value is Promise<unknown> {
+  return value instanceof Promise && value.constructor === Promise;
 }

@@ -1,13 +1,9 @@
 // The transactions of a pool of pg or mysql2.
 
+import { RESTORE_AUTOCOMMIT, SUSPEND_AUTOCOMMIT } from "./autocommit.js";
+import { intercept } from "./guards.js";
 import { ExactDecimal } from "./json.js";
-import { intercept } from "./loan.js";
 import type { Database, LocalTransactions } from "./local-transactions.js";
-
-// On MySQL, a deadlock ends the transaction. Autocommit would then make the handler's next
-// statements permanent without the fence row. Restoring autocommit commits an open transaction.
-export const SUSPEND_AUTOCOMMIT = "SET @trypact_autocommit = @@autocommit, autocommit = 0";
-export const RESTORE_AUTOCOMMIT = "SET autocommit = IF(@trypact_autocommit, 1, 0)";
 
 /** A connection of either driver, which is taken from its pool. */
 interface Lease<C> {

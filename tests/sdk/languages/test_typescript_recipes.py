@@ -4,11 +4,13 @@ The `then` of a payload selects what a handler does after its write; see `recipe
 """
 
 import asyncio
+import itertools
 import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from urllib.request import urlopen
 
 import pymysql
 import pytest
@@ -213,25 +215,100 @@ def test_statements_that_outlast_their_handler_write_nothing(service: Service, n
 
 
 @each_recipe
-def test_operations_in_flight_commit_when_the_handler_returns(service: Service, name: str) -> None:
+def test_handler_fails_when_it_returns_before_its_statements(service: Service, name: str) -> None:
     basket = replace(action_of(service, name), name=f"{name}.basket")
-    sku = basket.add_item()
+    for number in itertools.count():
+        sku = basket.add_item()
 
-    writes = basket.call("try", sku, "forget await")["ok"]
+        answer = basket.call("try", sku, f"forget {number}")
 
-    assert basket.row(sku) == (10 - writes, writes)
+        if number > 0 and answer == {"ok": "no such write"}:
+            break
+        assert (answer, basket.row(sku)) == (FAILED, UNCHANGED), number
+        service.process.wait_for(f"{sku}.*the handler has returned before")
 
 
-def test_typeorm_commits_after_its_subscribers_and_restores_autocommit(service: Service) -> None:
+@pytest.mark.parametrize("name", [*RECIPES[1:], "prisma_extended"])
+def test_no_way_from_the_handlers_argument_leaves_the_fence(service: Service, name: str) -> None:
+    """`recipes/ways.ts` lists the ways of each ORM."""
+    action = replace(action_of(service, name), name=f"{name}.way")
+
+    def send(way: str, then: str = "") -> tuple[str, tuple[int, int]]:
+        sku = action.add_item()
+        (answer, *_) = action.send("try", sku, {"sku": sku, "way": way, "then": then})
+        if then == "leave":
+            # The way is taken after the end of its handler, while another call has its connection.
+            assert action.send("try", f"{sku}+", {"then": "resume"}) == OK
+        # A commit by the handler would block the branch on MySQL.
+        assert action.call("cancel", sku) == OK, way
+        return answer, action.row(sku)
+
+    joined, savepoints, rejected = action.send("try", action.add_item(), {"then": "list"})["ok"]
+    expected = {
+        **{(way, ""): ("ok", HELD) for way in joined + savepoints},
+        **{(way, "refuse"): ("refused", UNCHANGED) for way in joined + savepoints},
+        **{(way, "fail first"): ("ok", HELD) for way in savepoints},
+        **{(way, ""): ("error", UNCHANGED) for way in rejected},
+        **{(way, "leave"): ("ok", UNCHANGED) for way in joined + savepoints + rejected},
+    }
+
+    assert joined
+    assert {case: send(*case) for case in expected} == expected
+
+
+def test_typeorm_runners_may_overlap_unless_one_rolls_back(service: Service) -> None:
+    action = replace(action_of(service, "typeorm"), name="typeorm.lines")
+    for then, answer, row in [
+        ("", OK, HELD),
+        *[(n, FAILED, UNCHANGED) for n in ("first", "second")],
+    ]:
+        sku = action.add_item()
+
+        assert action.send("try", sku, {"sku": sku, "then": then}, kind="saga") == answer
+
+        assert action.row(sku) == row
+    service.process.wait_for("run their transactions one after another")
+
+
+def test_typeorm_data_source_of_the_application_outlasts_the_handler(service: Service) -> None:
+    action = replace(action_of(service, "typeorm"), name="typeorm.afterwards")
+    sku = action.add_item()
+
+    assert action.send("try", sku, sku, kind="saga") == OK
+
+    wait_until(lambda: action.row(sku) == HELD)
+
+
+@pytest.mark.parametrize("service", MYSQL_SERVERS, indirect=True)
+@pytest.mark.parametrize("orm", ["prisma", "drizzle", "typeorm", "kysely"])
+def test_application_keeps_its_writes_on_a_shared_pool(service: Service, orm: str) -> None:
+    action = action_of(service, orm)
+    endings = [(action, then) for then in ("", "refuse", "raise", "deadlock", "ROLLBACK")]
+    if orm == "prisma":
+        endings.append((action_of(service, "prisma_timeout"), "outlast"))
+    for handler, then in endings:
+        handler.call("try", handler.add_item(), then)
+        sku = action.add_item()
+
+        with urlopen(f"{service.url}/{orm}_saves?{sku}", timeout=SECONDS_MAX) as response:
+            saved = json.load(response)
+
+        assert saved > 0, then
+        assert action.row(sku) == (10, saved), then
+
+
+@pytest.mark.parametrize("service", MYSQL_SERVERS, indirect=True)
+@pytest.mark.parametrize("name", ["with_setting", "unknown_orm"])
+def test_pool_may_have_autocommit_off(service: Service, name: str) -> None:
+    assert judge(action_of(service, name)) == {}
+
+
+def test_typeorm_commits_after_its_subscribers(service: Service) -> None:
     action = action_of(service, "typeorm_subscriber")
-    sku, other = action.add_item(), action.add_item()
+    sku = action.add_item()
 
     assert (action.call("try", sku, "SELECT missing"), action.row(sku)) == (UNAVAILABLE, UNCHANGED)
     assert (action.call("try", sku, "SELECT 1"), action.row(sku)) == (OK, HELD)
-
-    # This write bypasses the transaction, as those of the application's requests do.
-    assert action_of(service, "typeorm_global").call("try", other, "raise") == FAILED
-    assert action.row(other) == HELD
 
 
 def test_transaction_timeout_of_prisma_is_temporary(service: Service) -> None:

@@ -1,0 +1,193 @@
+// The views of a transaction that business code receives. Each passes its operations through the
+// loan, and closes the ways in which its ORM would leave the transaction. typeorm.ts does that for
+// TypeORM, whose objects all send their statements through one QueryRunner.
+
+import { isEager, type Loan } from "./loan.js";
+
+type Name = string | symbol;
+/** Guards the result of a method, if that result can send further statements. */
+type ResultGuard = (result: unknown) => unknown;
+
+// Drizzle exports this symbol as `entityKind`.
+const DRIZZLE_CLASS = Symbol.for("drizzle:entityKind");
+// The other methods of a Prisma client or model call these, or belong to an extension.
+const PRISMA_PRIMITIVE = /^(\$transaction|\$queryRaw|\$executeRaw|_)/;
+const OTHER_BATCH =
+  "trypact: this $transaction would commit the handler's operations on another connection; " +
+  "call $transaction on the handler's db instead";
+const KYSELY_CONTROL = new Set<Name>(["transaction", "startTransaction", "commit", "rollback"]);
+
+/** Returns the view of a connection or of an ORM's transaction. */
+export function guard<C>(transaction: C, loan: Loan): C {
+  if (isPrisma(transaction)) return guardPrisma(transaction, loan);
+  if (isDrizzle(transaction)) return guardDrizzle(transaction, loan);
+  if (isKysely(transaction)) return guardKysely(transaction, loan);
+  return guardMethods(transaction, loan);
+}
+
+/** Whether the ORM has no commit hooks, so that the library may commit in its place. */
+export function writesNothingAtCommit(transaction: unknown): boolean {
+  return isPrisma(transaction) || isDrizzle(transaction) || isKysely(transaction);
+}
+
+/** Guards only an object's own methods, because their results may be the application's data. */
+function guardMethods<C>(object: C, loan: Loan): C {
+  return intercept(object, (proceed, name, values) => {
+    if (name === "transaction") guardNested(values, loan);
+    const result = loan.call(proceed);
+    if (name !== "prepare" || !isEager(result)) return result;
+    // A prepared statement of mysql2.
+    return result.then((value) =>
+      hasMethod(value, "execute") ? guardMethods(value, loan) : value,
+    );
+  });
+}
+
+/** Guards a Prisma client, or one of its models. */
+function guardPrisma<C>(object: C, loan: Loan): C {
+  const guardResult: ResultGuard = (result) =>
+    hasMethod(result, "then") && !isEager(result)
+      ? guardBuilder(result, loan, guardResult)
+      : result;
+  const view: C = intercept(
+    object,
+    (proceed, name, values) => {
+      if (name === "$transaction") {
+        // Prisma would commit an array in a transaction of its own, on another connection.
+        if (Array.isArray(values[0])) values[0] = inOrder(values[0]);
+        guardNested(values, loan);
+      }
+      // An extension sends its statements through `this`.
+      const onView = () => Reflect.apply((object as any)[name], view, values);
+      return guardResult(loan.call(PRISMA_PRIMITIVE.test(String(name)) ? proceed : onView));
+    },
+    (value, name) =>
+      (name === "$parent" && value) || hasMethod(value, "findMany")
+        ? guardPrisma(value, loan)
+        : value,
+  );
+  return view;
+}
+
+/** Returns a function that awaits lazy operations one after another. */
+function inOrder(operations: unknown[]): () => Promise<unknown[]> {
+  return async () => {
+    const results = [];
+    for (const operation of operations) results.push(await operation);
+    return results;
+  };
+}
+
+function guardDrizzle<C>(transaction: C, loan: Loan): C {
+  const guardResult: ResultGuard = (result) =>
+    isBuilder(result) ? guardBuilder(result, loan, guardResult) : result;
+  // A session's own `transaction` would send BEGIN and COMMIT.
+  const guardSession = (session: unknown) =>
+    intercept(session, (proceed, name, values) =>
+      name === "transaction"
+        ? (view as any).transaction(...values)
+        : guardResult(loan.call(proceed)),
+    );
+  const view: C = intercept(
+    transaction,
+    (proceed, name, values) => {
+      if (name === "transaction") guardNested(values, loan);
+      return guardResult(loan.call(proceed));
+    },
+    (value, name) => {
+      if (name === "query") return intercept(value, (proceed) => proceed(), guardResult);
+      if (name === "session") return guardSession(value);
+      if (name === "_") return { ...(value as object), session: (view as any).session };
+      return value;
+    },
+  );
+  return view;
+}
+
+function guardKysely<C>(transaction: C, loan: Loan): C {
+  // `withSchema` returns another transaction, and so does the promise of a savepoint.
+  const guardTransaction: ResultGuard = (value) =>
+    isKysely(value) ? guardKysely(value, loan) : value;
+  const guardResult: ResultGuard = (result) => {
+    if (isEager(result)) return result.then(guardTransaction);
+    if (isKysely(result) || !isBuilder(result)) return guardTransaction(result);
+    return guardBuilder(result, loan, guardResult);
+  };
+  return intercept(
+    transaction,
+    (proceed, name) => {
+      if (!KYSELY_CONTROL.has(name)) return guardResult(loan.call(proceed));
+      throw new Error(
+        `trypact: a handler must not call ${String(name)}, because its db is already the ` +
+          "fence's transaction; write through db itself, or nest with db.savepoint",
+      );
+    },
+    (value, name) => (name === "schema" ? guardResult(value) : value),
+  );
+}
+
+/** Guards a query builder, a prepared statement or a lazy operation. */
+function guardBuilder<B>(builder: B, loan: Loan, guardResult: ResultGuard): B {
+  return intercept(builder, (proceed, name, values) => {
+    // Prisma's $transaction([...]) calls this to move an operation into its own transaction.
+    if (name === "requestTransaction") throw new Error(OTHER_BATCH);
+    const isOfPromise = name === "then" || name === "catch" || name === "finally";
+    // Kysely's builders are not promises: their `then` is the THEN of a CASE expression.
+    if (!isOfPromise || !hasMethod(builder, "catch")) return guardResult(loan.call(proceed));
+    // These methods send the statement. Their callbacks are not part of the operation.
+    const sent = loan.send(() => (builder as PromiseLike<unknown>).then((rows) => rows));
+    return Reflect.apply(sent[name], sent, values);
+  });
+}
+
+/** Replaces the function among the arguments of a nested transaction, so that it gets a view too. */
+function guardNested(values: unknown[], loan: Loan): void {
+  values.forEach((work, index) => {
+    if (typeof work !== "function") return;
+    values[index] = (inner: unknown) => loan.nest(() => work(guard(inner, loan)));
+  });
+}
+
+/**
+ * Whether a method of Drizzle or Kysely has returned a query builder. These two have no entities.
+ * Kysely's syntax trees are frozen, and a stream must be able to end.
+ */
+function isBuilder(result: unknown): boolean {
+  if (!(result instanceof Object) || isEager(result)) return false;
+  return !Object.isFrozen(result) && !(Symbol.asyncIterator in result);
+}
+
+function isPrisma(value: unknown): boolean {
+  return hasMethod(value, "$queryRaw");
+}
+
+function isDrizzle(value: unknown): boolean {
+  return value instanceof Object && DRIZZLE_CLASS in value.constructor;
+}
+
+function isKysely(value: unknown): boolean {
+  return hasMethod(value, "selectFrom");
+}
+
+export function hasMethod(value: unknown, name: string): boolean {
+  return typeof (value as Record<string, unknown> | undefined)?.[name] === "function";
+}
+
+/** Returns a view of an object. Method calls pass through `around`, other properties through `read`. */
+export function intercept<C>(
+  object: C,
+  around: (proceed: () => unknown, name: Name, values: unknown[]) => unknown,
+  read: (value: unknown, name: Name) => unknown = (value) => value,
+): C {
+  return new Proxy(object as C & object, {
+    get(target, name) {
+      const value: unknown = Reflect.get(target, name);
+      if (typeof value !== "function") return read(value, name);
+      if (name === "constructor") return value;
+      // A proxy keeps the properties of a function, such as Kysely's `fn.count`.
+      return new Proxy(value, {
+        apply: (_, __, values) => around(() => Reflect.apply(value, target, values), name, values),
+      });
+    },
+  });
+}
