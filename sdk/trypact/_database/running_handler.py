@@ -6,6 +6,7 @@ This module imports no database library, so that each layer of the SDK can use i
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
 if TYPE_CHECKING:
@@ -49,10 +50,23 @@ class RunningSessions(Protocol):
         """Write the changes of the handler's session."""
         ...
 
+    def abandon(self) -> None:
+        """Deny the session to the tasks of a handler that has refused or failed."""
+        ...
+
+
+@dataclass(slots=True)
+class _Run:
+    """One run of a handler, as the tasks that it has started see it."""
+
+    # None after the handler has ended.
+    transaction: RunningTransaction | None
+    # Its sessions, after it has refused or failed.
+    abandoned: RunningSessions | None = None
+
 
 # A task that a handler starts inherits both, and may outlive the handler.
-# The list holds the transaction, and is emptied to release such tasks.
-_running: ContextVar[list[RunningTransaction]] = ContextVar("trypact_handler_transaction")
+_running: ContextVar[_Run | None] = ContextVar("trypact_handler_run", default=None)
 others_allowed = ContextVar("trypact_others_allowed", default=False)
 is_users_thread = ContextVar("trypact_is_users_thread", default=False)
 
@@ -74,22 +88,31 @@ def in_users_thread() -> Iterator[None]:
 @contextmanager
 def running_handler(transaction: RunningTransaction) -> Iterator[None]:
     """Mark a block, and the tasks that it starts, as the handler of a transaction."""
-    token = _running.set([transaction])
+    token = _running.set(_Run(transaction))
     try:
         yield
     finally:
-        _running.get().clear()
+        if run := _running.get():
+            run.transaction = None
         _running.reset(token)
 
 
-def release_tasks() -> None:
-    """Stop regarding the tasks that the running handler has started as part of it."""
-    _running.set([_running.get().pop()])
+def release_tasks(*, abandoned: RunningSessions | None = None) -> None:
+    """Stop regarding the tasks that the running handler has started as part of it.
+
+    Args:
+        abandoned: the handler's sessions if it has refused or failed, for `abandoned_sessions`.
+    """
+    if run := _running.get():
+        _running.set(_Run(run.transaction))
+        run.transaction = None
+        run.abandoned = abandoned
 
 
 def running_transaction() -> RunningTransaction | None:
     """Return the transaction of the handler that has called this code, if it still runs."""
-    return next(iter(_running.get(())), None)
+    run = _running.get()
+    return run.transaction if run else None
 
 
 def running_sessions() -> RunningSessions | None:
@@ -97,11 +120,24 @@ def running_sessions() -> RunningSessions | None:
     return getattr(running_transaction(), "sessions", None)
 
 
+def abandon_sessions() -> None:
+    """Deny the running handler's sessions to its tasks, because it has refused or failed."""
+    if sessions := running_sessions():
+        sessions.abandon()
+
+
+def abandoned_sessions() -> RunningSessions | None:
+    """Return the sessions of the handler that has started this task, if it refused or failed."""
+    run = _running.get()
+    return run.abandoned if run else None
+
+
 @contextmanager
 def allow_other_connections() -> Iterator[None]:
     """Let a handler write on connections other than that of its local transaction.
 
     Such a write is not rolled back after a refusal or a crash, and each retry writes it again.
+    A task that starts in this block can use the scoped session even after the handler has refused.
 
     >>> def log_attempt(call, connection):
     ...     with allow_other_connections(), engine.begin() as other:

@@ -23,7 +23,12 @@ from trypact._call import IncomingCall, Ok, Refused
 from trypact._enums import Kind, Operation
 from trypact.contrib.flask import Trypact
 from trypact.errors import ParticipantError
-from trypact.fence import AsyncSqlAlchemyFence, DjangoFence, SqlAlchemyFence
+from trypact.fence import (
+    AsyncSqlAlchemyFence,
+    DjangoFence,
+    SqlAlchemyFence,
+    allow_other_connections,
+)
 from trypact.inbox import Consumer, Inbox
 from werkzeug.serving import make_server
 
@@ -350,7 +355,8 @@ async def test_async_scoped_session_joins_in_tasks_until_handler_returns(engine:
 
     async def background() -> None:
         await returned.wait()
-        await service()
+        with allow_other_connections():
+            await service()
 
     async def handler(call: Any, session: Any) -> None:
         later.append(asyncio.create_task(background()))

@@ -522,7 +522,7 @@ def test_refusal_in_gather_commits_no_statement_of_the_other_lines(
         call = IncomingCall("x", "b", "shop.sell", Kind.SAGA, Operation.TRY)
         assert await answer_async(shop, call) == Refused("SOLD_OUT")
         answered.set()
-        with pytest.raises(ParticipantError, match="was called after its handler had ended"):
+        with pytest.raises(ParticipantError, match=r"after its handler had (ended|refused)"):
             await lines[0]
 
     asyncio.run(order())

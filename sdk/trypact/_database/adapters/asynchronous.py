@@ -24,7 +24,11 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, async_scoped_se
 from sqlalchemy.util import await_only
 
 from trypact._call import NEVER_AWAITED
-from trypact._database.running_handler import RunningTransaction, running_transaction
+from trypact._database.running_handler import (
+    RunningTransaction,
+    abandon_sessions,
+    running_transaction,
+)
 from trypact.errors import ParticipantError
 
 ResultT = TypeVar("ResultT")
@@ -42,8 +46,6 @@ class _Statements:
         self._created: list[_Coroutine] = []
         self._in_flight: set[asyncio.Future[None]] = set()
         self._handles = {handle}
-        # The tasks that reach the handler's session through the application's scoped session.
-        self._tasks: set[object] = set()
         self._has_ended = False
 
     def create(self, owner: object, name: str, call: Callable[[], Awaitable[object]]) -> _Coroutine:
@@ -55,17 +57,15 @@ class _Statements:
         return coroutine
 
     async def _run(self, owner: object, name: str, call: Callable[[], Awaitable[object]]) -> object:
-        is_scoped = isinstance(owner, async_scoped_session)
         if self._has_ended:
-            if owner in self._handles or (is_scoped and asyncio.current_task() in self._tasks):
+            if owner in self._handles:
                 raise ParticipantError(
                     f"{name} was called after its handler had ended; a task that outlives the "
                     "handler needs its own connection or session"
                 )
             return await call()
-        if is_scoped:
-            self._tasks.add(asyncio.current_task())
-        else:
+        # A scoped session outlives the handler, and its registry decides which tasks may use it.
+        if not isinstance(owner, async_scoped_session):
             self._handles.add(owner)
         finished = asyncio.get_running_loop().create_future()
         self._in_flight.add(finished)
@@ -75,15 +75,14 @@ class _Statements:
             self._in_flight.remove(finished)
             finished.set_result(None)
 
-    def on_return(self, transaction: RunningTransaction) -> None:
-        """Reject a handler that has returned without awaiting a call, or else release its tasks."""
+    def require_awaited(self, transaction: RunningTransaction) -> None:
+        """Reject a handler that has returned without awaiting a call."""
         unfinished = [each for each in self._created if getcoroutinestate(each) != CORO_CLOSED]
         for each in unfinished:
             if getcoroutinestate(each) == CORO_CREATED:
                 each.close()
         if unfinished:
             transaction.reject(f"made a call of {unfinished[0].__qualname__} {NEVER_AWAITED}")
-        self._tasks.clear()
 
     def end(self) -> None:
         """Reject further calls, and wait for those in flight. Needs a greenlet."""
@@ -117,7 +116,11 @@ def in_greenlet(handler: Callable[..., Awaitable[ResultT] | ResultT]) -> Callabl
         token = _statements.set(statements)
         try:
             result = wait(*others, handle)
-            statements.on_return(transaction)
+            statements.require_awaited(transaction)
+        except BaseException:
+            # Now, because the other tasks continue while `end` waits.
+            abandon_sessions()
+            raise
         finally:
             _statements.reset(token)
             statements.end()

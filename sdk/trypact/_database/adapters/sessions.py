@@ -16,7 +16,12 @@ from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import UnboundExecutionError
-from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
+from sqlalchemy.ext.asyncio import (
+    AsyncConnection,
+    AsyncSession,
+    async_scoped_session,
+    async_sessionmaker,
+)
 from sqlalchemy.orm import (
     InstanceState,
     Session,
@@ -35,11 +40,13 @@ from trypact._database.adapters.guard import SqlTransaction, savepoint_problem
 from trypact._database.adapters.session_events import defer_commit_events
 from trypact._database.loaded_types import is_loaded_type
 from trypact._database.running_handler import (
+    abandoned_sessions,
     is_users_thread,
     others_allowed,
     release_tasks,
     running_sessions,
 )
+from trypact.errors import ParticipantError
 
 EitherSession: TypeAlias = Session | AsyncSession
 
@@ -57,6 +64,11 @@ _DISCARDED = (
     "discarded writes of its session by a rollback, close(), remove() or the end of an application "
     "context; call commit() first, raise Refuse, or put `with session.begin_nested()` around "
     "writes that may fail or be undone"
+)
+_ABANDONED = (
+    "a task used the session after its handler had refused or failed; a task that must outlive the "
+    "handler needs its own session, or `with trypact.fence.allow_other_connections()` to get one "
+    "from the scoped session"
 )
 
 # The entities that a handler's session has written in a local transaction that did not commit.
@@ -111,6 +123,9 @@ class _Registry:
 
     The application's scope cannot hold that session: it may belong to a request with a session of
     its own, and outside of requests it may be the same for concurrent handlers.
+
+    The tasks of a handler that has refused or failed get no session. They would otherwise finish
+    its work in the application's scope, and either commit it or keep its locks forever.
     """
 
     def __init__(self, original: ScopedRegistry[EitherSession]) -> None:
@@ -122,14 +137,22 @@ class _Registry:
             return sessions.open()
         return None
 
+    def _is_denied(self) -> bool:
+        sessions = abandoned_sessions()
+        factory = sessions.factory if isinstance(sessions, HandlerSessions) else None
+        return factory is not None and factory.registry is self and not others_allowed.get()
+
     def __call__(self) -> EitherSession:
+        if self._is_denied():
+            raise ParticipantError(_ABANDONED)
         return self._joined() or self._original()
 
     def has(self) -> bool:
-        return bool(self._joined() or self._original.has())
+        # Without a session, the `remove()` of a task's cleanup does nothing.
+        return not self._is_denied() and bool(self._joined() or self._original.has())
 
     def clear(self) -> None:
-        if not self._joined():
+        if not self._is_denied() and not self._joined():
             self._original.clear()
 
     def scope(self) -> object:
@@ -160,6 +183,8 @@ class HandlerSessions:
         # The handler's session, and the sync session inside it if it is async.
         self._session: EitherSession | None = None
         self._sync: Session | None = None
+        # While this object exists, `AsyncSession.connection` returns it, so its calls are checked.
+        self._async_connection: AsyncConnection | None = None
         self._is_committed = False
         # The application's scopes that share the session, such as tasks or application contexts.
         self._scopes: set[object] = set()
@@ -169,6 +194,7 @@ class HandlerSessions:
         self.has_written = False
         # Whether the handler has returned, so that the session commits for the last time.
         self._is_ending = False
+        self._is_abandoned = False
 
     def finish(self, error: BaseException | None) -> None:
         """Commit the handler's session unless the handler has failed, and release all sessions."""
@@ -188,6 +214,15 @@ class HandlerSessions:
             if first is last:
                 raise
             raise first from None
+        finally:
+            if self._is_abandoned and (session := self._sync):
+                # A closed session would take a new connection for a task that still holds it.
+                vars(session)["get_bind"] = partial(self._unless_abandoned, session.get_bind)
+
+    def abandon(self) -> None:
+        """Deny the session to the tasks of a handler that has refused or failed."""
+        self._is_abandoned = True
+        release_tasks(abandoned=self)
 
     def open(self, session_type: type = Session) -> EitherSession:
         """Return the handler's session. Without a factory, it has this type."""
@@ -196,10 +231,11 @@ class HandlerSessions:
             self._scopes.add(self.factory.registry.scope())
         if self._session is not None:
             return self._session
+        if self._transaction.dialect.is_async:
+            self._async_connection = as_async(self._transaction.handle)
         if self.factory:
             self._session = self.factory.create()
-        elif self._transaction.dialect.is_async:
-            bind = as_async(self._transaction.handle)
+        elif bind := self._async_connection:
             self._session = with_checked_awaits(session_type)(bind=bind, expire_on_commit=False)
         else:
             self._session = session_type(bind=self._transaction.handle, expire_on_commit=False)
@@ -271,9 +307,17 @@ class HandlerSessions:
     def _get_bind(
         self, get_bind: Callable[..., Engine | Connection], *arguments: object, **options: object
     ) -> Engine | Connection:
-        bind, connection = get_bind(*arguments, **options), self._transaction.handle
+        bind = self._unless_abandoned(get_bind, *arguments, **options)
+        connection = self._transaction.handle
         self._engines.add(bind.engine)
         return connection if bind is connection.engine else bind
+
+    def _unless_abandoned(
+        self, get_bind: Callable[..., Engine | Connection], *arguments: object, **options: object
+    ) -> Engine | Connection:
+        if abandoned_sessions() is self:
+            raise ParticipantError(_ABANDONED)
+        return get_bind(*arguments, **options)
 
     def check_discarded(self, session: Session) -> None:
         """Forbid a successful answer if the handler's session is about to lose writes."""

@@ -3,9 +3,10 @@
 import inspect
 import sys
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 
-from trypact._database.running_handler import running_sessions
+from trypact._database.running_handler import abandon_sessions, running_sessions
 from trypact._participant.handlers.signatures import (
     annotated_type,
     annotation_of,
@@ -44,6 +45,7 @@ def blocking_handler(
     takes_connection, session_type = _annotated_handle(
         subject, function, position, is_async=is_async
     )
+    call = partial(_abandoning_sessions, call)
     if takes_connection:
         return call
 
@@ -54,17 +56,29 @@ def blocking_handler(
         result = call(*others, session)
         # Before the result is encoded, which may be an entity with generated values. A refusal
         # needs no flush, and the changes of its call may violate a constraint.
-        if not _has_only_refusals(result) and (sessions := running_sessions()):
+        if not all(_refusals(result)) and (sessions := running_sessions()):
             sessions.commit()
         return result
 
     return run
 
 
-def _has_only_refusals(result: object) -> bool:
-    """Whether a function or a batch handler has refused or postponed all its calls."""
+def _abandoning_sessions(function: Callable[..., object], *arguments: object) -> object:
+    """Call a function, and deny its sessions to its tasks if it fails or refuses any call."""
+    try:
+        result = function(*arguments)
+    except BaseException:
+        abandon_sessions()
+        raise
+    if any(_refusals(result)):
+        abandon_sessions()
+    return result
+
+
+def _refusals(result: object) -> list[bool]:
+    """Return for each call of a function or a batch handler whether it is refused or postponed."""
     results = result if isinstance(result, list | tuple) and result else [result]
-    return all(isinstance(each, HandlerAnswer) for each in results)
+    return [isinstance(each, HandlerAnswer) for each in results]
 
 
 def _annotated_handle(
