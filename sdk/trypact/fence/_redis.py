@@ -37,6 +37,7 @@ from trypact._database.redis import (
     is_server_error,
     require_cluster_support,
 )
+from trypact._database.running_handler import others_allowed
 from trypact.errors import FenceUnavailable, ParticipantError, RetryLater
 from trypact.fence import _rules as rules
 from trypact.fence._fence import Fence
@@ -93,7 +94,8 @@ class RedisFence(Fence[Pipeline]):
             redis.decrby(key, call.request.count)
 
     The handler runs again if another client has changed a watched key. A write command before
-    `multi` raises ParticipantError, since it could not be rolled back.
+    `multi`, a call of `execute` and a write in `redis.pipeline()` raise ParticipantError, since
+    they could not be rolled back.
 
     Args:
         client: a `Redis`, a Sentinel's master or a `RedisCluster`.
@@ -351,9 +353,7 @@ class _Pipeline(Pipeline):
     def immediate_execute_command(self, *args: Any, **options: Any) -> Any:
         """Run a reading command; raise ParticipantError for any other."""
         name = str(args[0]).upper()
-        if not self._read_commands:
-            self._read_commands.update(_read_commands(self._primary))
-        if name not in self._read_commands:
+        if not self._is_read(name):
             self._reject(
                 f"{name} before multi() could not be rolled back; read first, then call multi(), "
                 "then write"
@@ -368,6 +368,34 @@ class _Pipeline(Pipeline):
         connection.register_connect_callback(self._reject_reconnect)
         return reply
 
+    def execute(self, raise_on_error: bool = True) -> NoReturn:
+        """Raise ParticipantError, because the writes would be applied without the fence row."""
+        self._reject(
+            "execute() would end the local transaction without the fence row; only queue the "
+            "writes, and the fence executes them"
+        )
+
+    def execute_own(self, *, raise_on_error: bool = True) -> list[Any]:
+        """Execute the queued commands for the fence, and return the replies."""
+        return super().execute(raise_on_error)
+
+    def pipeline(self, transaction: bool = True, shard_hint: object = None) -> Pipeline:
+        """Return a second pipeline, which raises ParticipantError unless a command only reads."""
+        second = super().pipeline(transaction, shard_hint)
+
+        def execute_command(*args: Any, **options: Any) -> Any:
+            name = str(args[0]).upper()
+            if name != "UNWATCH" and not self._is_read(name) and not others_allowed.get():
+                self._reject(
+                    f"{name} in a second pipeline is outside of the local transaction; queue it "
+                    "after multi() in the handler's pipeline, or use `with "
+                    "trypact.fence.allow_other_connections()` for a write that is never rolled back"
+                )
+            return Pipeline.execute_command(second, *args, **options)  # type: ignore[no-untyped-call]
+
+        vars(second)["execute_command"] = execute_command
+        return second
+
     def annotate_exception(self, *_: object, **__: object) -> None:
         """Keep the command out of an error's message, because it contains the user's data."""
 
@@ -378,7 +406,7 @@ class _Pipeline(Pipeline):
         """
         self._keeps_connection = True
         try:
-            replies: list[Any] = self.execute(raise_on_error=False)
+            replies = self.execute_own(raise_on_error=False)
             failure = replicas.failure(self._send(replicas.wait)) if replicas.wait else ""
         finally:
             self._keeps_connection = False
@@ -397,6 +425,11 @@ class _Pipeline(Pipeline):
         if connection is not None:
             connection.deregister_connect_callback(self._reject_reconnect)
         super().reset()
+
+    def _is_read(self, name: str) -> bool:
+        if not self._read_commands:
+            self._read_commands.update(_read_commands(self._primary))
+        return name in self._read_commands
 
     def _reject_reconnect(self, connection: object) -> NoReturn:
         """Keep redis-py from silently replacing a closed connection, which WATCH and WAIT need."""
@@ -487,7 +520,7 @@ class _Database:
             # Every answer to Inspect includes the first slot, whichever rows it has.
             with self._pipeline() as pipeline:
                 _queue_marker(pipeline, 0, before_us)
-                pipeline.execute()
+                pipeline.execute_own()
         return sum(self._delete(*slot, before_us, removable) for slot in by_slot.items())
 
     def find_rows(self, query: InspectQuery) -> FoundRows:
@@ -554,7 +587,7 @@ class _Database:
                 _queue_marker(pipeline, slot, before_us)
                 for key in deleted:
                     _queue_row(pipeline, key, None)
-                pipeline.execute()
+                pipeline.execute_own()
         return len(deleted)
 
     @contextmanager

@@ -206,7 +206,10 @@ def test_batch_leaves_no_row_of_late_try_when_handler_commits_through_driver(sho
     def commit(calls: Sequence[BatchCall], connection: Any) -> list[HandlerResult]:
         results = run_all(calls, connection)
         driver = getattr(getattr(connection, "connection", None), "driver_connection", connection)
-        driver.pgconn.exec_(b"COMMIT") if hasattr(driver, "pgconn") else driver.commit()
+        if hasattr(driver, "pgconn"):
+            driver.pgconn.exec_(b"COMMIT")
+        else:
+            driver.cursor().execute("COMMIT")
         return results
 
     late = batch_call(shop, "try", "late", not_after_us=shop.clock_us - 1)

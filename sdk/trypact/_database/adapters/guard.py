@@ -17,8 +17,8 @@ The classes here are the base classes of the adapters, and contain nothing of a 
 import logging
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import lru_cache
 from typing import Any, NoReturn, TypeVar
 
@@ -89,7 +89,7 @@ class Driver:
 
     def watched(self, transaction: "SqlTransaction") -> AbstractContextManager[None]:
         """Surround a running handler."""
-        return nullcontext()
+        return transaction.rejecting_commit(transaction.driver_connection)
 
     def after_handler(self, transaction: "SqlTransaction") -> str:
         """Return how the handler has damaged the transaction; "" if it is intact."""
@@ -287,6 +287,20 @@ class SqlTransaction(SqlConnection):
     def reject_end(self, how: str) -> NoReturn:
         """Reject a handler's attempt to end the transaction."""
         self.reject(f"must not {how}; trypact ends the local transaction")
+
+    @contextmanager
+    def rejecting_commit(self, connection: object) -> Iterator[None]:
+        """Reject the `commit` of a DB-API connection, which would bypass the library's events."""
+        # An attribute of the object hides the method of its class. A class in C may allow none.
+        attributes = getattr(connection, "__dict__", {})
+        if "commit" in attributes:
+            yield
+            return
+        attributes["commit"] = lambda: self.reject_end("commit")
+        try:
+            yield
+        finally:
+            attributes.pop("commit", None)
 
     def check_statement(self, text: str) -> None:
         """Reject a handler's statement if it would end the transaction, or hide the fence."""

@@ -57,6 +57,8 @@ class SyncPsycopg(Psycopg):
         def rollback() -> None:
             # Allowed, since a refusal may follow. Any other answer is then an error.
             transaction.note_violation(ENDED_TRANSACTION)
+            # Such a block would now commit by itself, instead of being a savepoint.
+            attributes["transaction"] = lambda *_, **__: transaction.reject(ENDED_TRANSACTION)
             type(connection).rollback(connection)
 
         # Attributes of the object hide the methods of its class.
@@ -70,6 +72,7 @@ class SyncPsycopg(Psycopg):
         finally:
             connection.cursor_factory = cursor_factory
             del attributes["commit"], attributes["rollback"], attributes["trypact"]
+            attributes.pop("transaction", None)
 
     def after_handler(self, transaction: SqlTransaction) -> str:
         status = transaction.driver_connection.pgconn.transaction_status

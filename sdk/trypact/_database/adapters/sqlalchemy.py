@@ -206,7 +206,8 @@ class SqlAlchemyTransaction(SqlTransaction):
         info = self.handle.info
         info[WATCHED] = self
         try:
-            yield
+            with self.rejecting_commit(self.handle.connection):
+                yield
         except BaseException as error:
             if self.sessions:
                 self.sessions.finish(error)
