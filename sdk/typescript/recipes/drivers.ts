@@ -5,6 +5,7 @@ import pg from "pg";
 import { Participant } from "trypact";
 
 import { isPostgres, postgresPool, serve, update, url } from "./stock.js";
+import { DRIVER_WAYS, serveWays } from "./ways.js";
 
 export function openPools() {
   const requestPool = postgresPool();
@@ -16,6 +17,7 @@ export function openPools() {
 if (isPostgres) {
   const shop = new Participant(new pg.Pool({ connectionString: url }));
   serve("driver", shop, { raw: (db, sql) => db.query(sql) });
+  serveWays("driver", shop, DRIVER_WAYS);
   serve("wrapped", shop, { raw: (db, sql) => onPostgres(db).transaction((tx) => tx.execute(sql)) });
 } else {
   const shop = new Participant(mysql.createPool(url));
@@ -26,5 +28,6 @@ if (isPostgres) {
       return [() => statement.execute([])];
     },
   });
+  serveWays("driver", shop, DRIVER_WAYS);
   serve("wrapped", shop, { raw: (db, sql) => onMySql(db).transaction((tx) => tx.execute(sql)) });
 }

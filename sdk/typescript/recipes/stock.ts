@@ -1,5 +1,7 @@
 // The actions that tests/sdk/languages/test_typescript_recipes.py calls.
 
+import { setImmediate } from "node:timers/promises";
+
 import { createPool } from "mysql2";
 import mysql from "mysql2/promise";
 import pg from "pg";
@@ -108,6 +110,12 @@ function serveBasket<C>(name: string, shop: Participant<C>, layer: DataLayer<C>)
     if (needs) {
       await Promise.all([() => layer.raw(tx, needs), ...writes].map(start));
       return writes.length;
+    }
+    if (then.startsWith("track ")) return void process.once(then.slice(6), ignore);
+    if (then === "lose refusal") {
+      void start(writes[0]!).then(() => Promise.reject(new Refuse("SOLD_OUT")));
+      await setImmediate();
+      return void (await layer.raw(tx, "SELECT 1"));
     }
     if (then.startsWith("forget ")) {
       const nested = () =>

@@ -8,7 +8,19 @@ const Stock = new EntitySchema<Change>({
   name: "stock",
   columns: { sku: { type: String, primary: true }, free: { type: Number }, held: { type: Number } },
 });
-const source = new DataSource({ type: isPostgres ? "postgres" : "mysql", url, entities: [Stock] });
+const Item = new EntitySchema<{ sku: string; stock: Promise<Change> }>({
+  name: "item",
+  tableName: "stock",
+  columns: { sku: { type: String, primary: true } },
+  relations: {
+    stock: { type: "many-to-one", target: "stock", lazy: true, joinColumn: { name: "sku" } },
+  },
+});
+const source = new DataSource({
+  type: isPostgres ? "postgres" : "mysql",
+  url,
+  entities: [Stock, Item],
+});
 await source.initialize();
 
 const shop = new Participant({
@@ -68,15 +80,43 @@ shop.saga<string>("typeorm.afterwards", {
   cancel: async () => {},
 });
 
-// Each line of a cart has its own query runner, and the line named by `then` is rolled back.
+// Each line of a cart has its own query runner, and `then` names the line that is rolled back.
 shop.saga<{ sku: string; then: string }>("typeorm.lines", {
   async try(manager, { payload: { sku, then } }) {
+    const statement = update({ sku, free: -1, held: 1 });
     const take = (line: string) =>
       inTransaction(manager.connection.createQueryRunner(), async (runner) => {
-        await runner.query(update({ sku, free: -1, held: 1 }));
+        await (line === "outside of its runner" ? manager : runner).query(statement);
         if (line === then) throw new Error("sold out");
       });
-    await Promise.allSettled(["first", "second"].map(take));
+    const lines = then === "outside of its runner" ? [then] : ["first", "second"];
+    await Promise.allSettled(lines.map(take));
+  },
+  cancel: async () => {},
+});
+
+// Returns the events that a subscriber has received from a runner that commits and then rolls back.
+shop.saga("typeorm.events", {
+  async try(manager) {
+    const runner = manager.connection.createQueryRunner();
+    const events: string[] = (runner.data.events = []);
+    await inTransaction(runner, async () => {});
+    await inTransaction(runner, () => Promise.reject()).catch(ignore);
+    return events;
+  },
+  cancel: async () => {},
+});
+source.subscribers.push({
+  afterTransactionCommit: ({ queryRunner }) => queryRunner.data.events?.push("commit"),
+  afterTransactionRollback: ({ queryRunner }) => queryRunner.data.events?.push("rollback"),
+});
+
+// Returns the held pieces as a lazy relation sees them, which must include the handler's write.
+shop.saga<string>("typeorm.lazy", {
+  async try(manager, { payload: sku }) {
+    await manager.query(update({ sku, free: -2, held: 2 }));
+    const item = await manager.connection.getRepository(Item).findOneByOrFail({ sku });
+    return (await item.stock).held;
   },
   cancel: async () => {},
 });

@@ -1,4 +1,4 @@
-// For each ORM, the public ways from a handler's argument to a connection or a transaction.
+// For each ORM and driver, the public ways from a handler's argument to a connection or a transaction.
 // tests/sdk/languages/test_typescript_recipes.py checks that none of them leaves the fence.
 
 import { sql as drizzleSql } from "drizzle-orm";
@@ -40,6 +40,31 @@ export function serveWays<C>(name: string, shop: Participant<C>, ways: Ways<NoIn
   });
 }
 
+/** Makes a change between a statement that begins a transaction and a COMMIT. */
+async function sendAll(send: (text: string) => Promise<unknown>, begin: string, change: Change) {
+  for (const text of [begin, update(change), "COMMIT"]) await send(text);
+}
+
+// ---------------------------------------------------------------- pg and mysql2
+
+export const DRIVER_WAYS: Ways<any> = {
+  joined: {
+    query: (db, change) => db.query(update(change)),
+    async release(db, change) {
+      db.release();
+      await db.query(update(change));
+    },
+  },
+  savepoint: {},
+  rejected: {
+    BEGIN: (db, change) => sendAll((text) => db.query(text), "begin", change),
+    "BEGIN in an object": (db, change) =>
+      sendAll((text) => db.query({ text, sql: text }), "BEGIN;", change),
+    COMMIT: (db, change) => sendAll((text) => db.query(text), "SELECT 1", change),
+    beginTransaction: (db) => db.beginTransaction(),
+  },
+};
+
 // ---------------------------------------------------------------- Prisma
 
 type PrismaTx = Prisma.TransactionClient;
@@ -60,6 +85,8 @@ export const prismaWays = (global: PrismaClient): Ways<PrismaTx> => ({
     model: (tx, change) => tx.stock.update(argumentsOf(change)),
     $executeRawUnsafe: (tx, change) => tx.$executeRawUnsafe(update(change)),
     "array of one operation": (tx, change) => takeAll(tx, [change]),
+    "concurrent arrays": (tx, { sku }) =>
+      Promise.all([1, 2].map(() => takeAll(tx, [{ sku, free: -1, held: 1 }]))),
     $queryRaw: (tx, change) => tx.$queryRaw(Prisma.raw(update(change))),
   },
   savepoint: {
@@ -250,6 +277,12 @@ export const TYPEORM_WAYS: Ways<EntityManager> = {
         .update("stock", valuesOf(change))
         .where({ sku: change.sku })
         .execute(),
+    "dataSource.createQueryBuilder(entity)": (tx, change) =>
+      tx.dataSource
+        .createQueryBuilder("stock", "item")
+        .update(valuesOf(change))
+        .where({ sku: change.sku })
+        .execute(),
     async "queryRunner.connect"(tx, change) {
       const connection = await tx.queryRunner!.connect();
       await (connection.promise?.() ?? connection).query(update(change));
@@ -272,6 +305,12 @@ export const TYPEORM_WAYS: Ways<EntityManager> = {
       inTransaction(tx.connection.createQueryRunner(), ({ manager }) =>
         manager.transaction(typeormWork(change, last)),
       ),
+    "runner within a runner": (tx, change, last) =>
+      inTransaction(tx.connection.createQueryRunner(), async ({ connection, manager }) => {
+        await connection.transaction(typeormWork(change, "SELECT 1"));
+        await tx.query("SELECT 1");
+        await manager.query(last);
+      }),
     queryRunner: onRunner((tx) => tx.queryRunner!),
     "connection.createQueryRunner": onRunner((tx) => tx.connection.createQueryRunner()),
     "dataSource.createQueryRunner": onRunner((tx) => tx.dataSource.createQueryRunner("slave")),
@@ -297,6 +336,8 @@ export const TYPEORM_WAYS: Ways<EntityManager> = {
       await runner.startTransaction();
       await runner.query(update(change));
     },
+    "START TRANSACTION": (tx, change) =>
+      sendAll((text) => tx.connection.createQueryRunner().query(text), "START TRANSACTION", change),
     "driver.obtainMasterConnection": (tx) => tx.connection.driver.obtainMasterConnection(),
     async "pool of the driver"(tx, change) {
       const { master, pool } = tx.connection.driver as any;

@@ -1,5 +1,6 @@
 // The ways in which a handler or a completion ends.
 
+import { noteOrigin } from "./lost-refusals.js";
 import { checkDuration, checkOptions, rejectOldNames } from "./options.js";
 
 const RESULT_BYTES_MAX = 64 * 1024;
@@ -15,6 +16,7 @@ export class Refuse extends Error {
     readonly failed = false,
   ) {
     super(reason);
+    noteOrigin(this);
   }
 }
 

@@ -13,7 +13,8 @@ import { parse, stringifyResult } from "./json.js";
 import { refuseAsNoPivot, runOrGiveUp } from "./local-pivot.js";
 import { Locked } from "./lock-waits.js";
 import type { Log } from "./log.js";
-import { scope } from "./run.js";
+import { watchForLostRefusals } from "./lost-refusals.js";
+import { type Scope, scope } from "./run.js";
 
 const REFUSE_INSTEAD = "to refuse, throw new Refuse(reason)";
 const RETRY_INSTEAD = "to be called again, throw new RetryLater({ delayMs })";
@@ -148,11 +149,15 @@ export class Execution<C> {
       afterTransaction: callbacks.add,
     };
     const handle = async (db: C) => route.handle(db, await parsed(route, argument));
-    const handler = { isHandler: true, traceparent: call.traceparent };
+    const handler: Scope = { isHandler: true, traceparent: call.traceparent };
     const postgresLimitMs = await prepareRun(session, run, call.timeoutMs);
     const interruptions = new Interruptions(session);
     const business = (db: C) => scope.run(handler, handle, db);
-    const handling = this.fence.lend(session, business, interruptions.note);
+    watchForLostRefusals();
+    const handling = this.fence.lend(session, business, interruptions.note).then((result) => {
+      if (handler.lostRefusal) throw handler.lostRefusal;
+      return result;
+    });
     this.#hasRun = true;
     const ending = await handling.catch((error) => error);
     const isRefusal = ending instanceof Refuse;

@@ -15,6 +15,9 @@ const PRISMA_PRIMITIVE = /^(\$transaction|\$queryRaw|\$executeRaw|_)/;
 const OTHER_BATCH =
   "trypact: this $transaction would commit the handler's operations on another connection; " +
   "call $transaction on the handler's db instead";
+// Not MariaDB's BEGIN NOT ATOMIC, and not ROLLBACK TO SAVEPOINT.
+const TRANSACTION_CONTROL =
+  /^\s*(start\s+transaction\b|begin\s+isolation\b|(begin|commit|rollback)(\s+(work|transaction))?\s*;?\s*$)/i;
 const KYSELY_CONTROL = new Set<Name>(["transaction", "startTransaction", "commit", "rollback"]);
 
 /** Returns the view of a connection or of an ORM's transaction. */
@@ -30,10 +33,22 @@ export function writesNothingAtCommit(transaction: unknown): boolean {
   return isPrisma(transaction) || isDrizzle(transaction) || isKysely(transaction);
 }
 
+/** Throws if a statement, or a driver's object with its text, would begin or end a transaction. */
+export function rejectTransactionControl(statement: any, loan: Loan): void {
+  const text: unknown = statement?.text ?? statement?.sql ?? statement;
+  if (typeof text !== "string" || !TRANSACTION_CONTROL.test(text)) return;
+  throw loan.preventCommit(
+    `trypact: a handler must not send ${text.trim()}, because its db is already the fence's ` +
+      "transaction; remove that statement, or use a SAVEPOINT. With an ORM, pass { run, query } " +
+      "to the Participant, instead of creating the ORM around db",
+  );
+}
+
 /** Guards only an object's own methods, because their results may be the application's data. */
 function guardMethods<C>(object: C, loan: Loan): C {
   return intercept(object, (proceed, name, values) => {
     if (name === "transaction") guardNested(values, loan);
+    if (name === "query" || name === "execute") rejectTransactionControl(values[0], loan);
     const result = loan.call(proceed);
     if (name !== "prepare" || !isEager(result)) return result;
     // A prepared statement of mysql2.
@@ -49,14 +64,18 @@ function guardPrisma<C>(object: C, loan: Loan): C {
     hasMethod(result, "then") && !isEager(result)
       ? guardBuilder(result, loan, guardResult)
       : result;
+  // Prisma would commit an array in a transaction of its own, on another connection. Arrays wait
+  // for each other, because Prisma rejects concurrent nested transactions.
+  let lastArray: Promise<unknown> | undefined;
+  const runArray = (operations: unknown[]) => {
+    const nest = () => (view as any).$transaction(inOrder(operations));
+    return loan.call(() => (lastArray = Promise.resolve(lastArray).then(nest, nest)));
+  };
   const view: C = intercept(
     object,
     (proceed, name, values) => {
-      if (name === "$transaction") {
-        // Prisma would commit an array in a transaction of its own, on another connection.
-        if (Array.isArray(values[0])) values[0] = inOrder(values[0]);
-        guardNested(values, loan);
-      }
+      if (name === "$transaction" && Array.isArray(values[0])) return runArray(values[0]);
+      if (name === "$transaction") guardNested(values, loan);
       // An extension sends its statements through `this`.
       const onView = () => Reflect.apply((object as any)[name], view, values);
       return guardResult(loan.call(PRISMA_PRIMITIVE.test(String(name)) ? proceed : onView));

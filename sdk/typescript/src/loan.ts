@@ -56,7 +56,7 @@ export class Loan {
    * successors finish before the rollback. Nothing awaits them, so a rejection would end the process.
    */
   async #finishLeftovers(): Promise<void> {
-    if (this.#state === "ended") return;
+    if (this.hasEnded) return;
     this.#state = "returned";
     if (this.#nested.size + this.#savepoints.size > 0) this.preventCommit(OPEN_NESTED);
     if (this.#inFlight.size > 0) this.preventCommit(NOT_AWAITED);
@@ -76,6 +76,10 @@ export class Loan {
     return error;
   }
 
+  get hasEnded(): boolean {
+    return this.#state === "ended";
+  }
+
   /** Rejects all further operations. */
   end(): void {
     this.#state = "ended";
@@ -89,7 +93,7 @@ export class Loan {
 
   /** Calls a method unless the loan has ended. If it returns a promise, it has begun an operation. */
   call(method: () => unknown): unknown {
-    if (this.#state === "ended") throw new Error(ENDED);
+    if (this.hasEnded) throw new Error(ENDED);
     const result = method();
     return isEager(result) ? this.#track(result) : result;
   }
@@ -117,7 +121,7 @@ export class Loan {
         this.preventCommit(OPEN_NESTED);
         reject(new Error(ENDED));
       };
-      if (this.#state === "ended") return abort();
+      if (this.hasEnded) return abort();
       const running = Promise.resolve(work());
       this.#nested.add(abort);
       this.#onProgress();

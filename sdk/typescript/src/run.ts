@@ -11,12 +11,16 @@ export const DECLARATION_REMEDY =
   "[] declares that it needs none";
 
 /** The work that the running code belongs to. */
-export const scope = new AsyncLocalStorage<{
+export interface Scope {
   run?: Run;
   isHandler?: boolean;
   isOptional?: boolean;
   traceparent?: string;
-}>();
+  /** A refusal that the handler has thrown in a function that nothing awaits. */
+  lostRefusal?: Error;
+}
+
+export const scope = new AsyncLocalStorage<Scope>();
 
 /** The state of an outgoing call. */
 export interface CallState {

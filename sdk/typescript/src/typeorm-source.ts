@@ -11,17 +11,26 @@ interface HasSource {
   readonly dataSource?: DataSource;
 }
 
-interface DataSource {
-  readonly driver: object;
-  createEntityManager(runner?: QueryRunner): HasSource;
+interface EntityManager extends HasSource {
+  transaction(...values: unknown[]): Promise<unknown>;
 }
 
+interface DataSource {
+  readonly driver: object;
+  query(sql: string, parameters: unknown, runner: QueryRunner): Promise<unknown>;
+  createQueryBuilder(...values: unknown[]): unknown;
+  createQueryRunner(): QueryRunner;
+  createEntityManager(runner: QueryRunner): EntityManager;
+}
+
+export type Query = (sql: string, ...options: unknown[]) => Promise<unknown>;
+
 export interface QueryRunner extends HasSource {
-  readonly manager: HasSource;
-  readonly isTransactionActive: boolean;
-  data: unknown;
+  readonly manager: EntityManager;
+  readonly broadcaster: { broadcast(event: string): Promise<void> };
+  isTransactionActive: boolean;
+  query: Query;
   connect(): Promise<unknown>;
-  query(sql: string, ...options: unknown[]): Promise<unknown>;
   release(): Promise<void>;
 }
 
@@ -29,7 +38,7 @@ export interface QueryRunner extends HasSource {
 interface Savepoint {
   readonly name: string;
   readonly runner: QueryRunner;
-  /** Whether another such runner has sent a statement since, which a rollback would undo too. */
+  /** Whether code outside of this transaction has written since, which a rollback would undo too. */
   isShared: boolean;
   readonly onEnd: () => void;
 }
@@ -39,80 +48,106 @@ const POOL_MEMBERS = [
   ...["obtainMasterConnection", "obtainSlaveConnection"],
   ...["master", "slaves", "pool", "poolCluster"],
 ];
+const WRITES_NOTHING = /^\s*(SELECT|SAVEPOINT|RELEASE)\b/i;
 const SHARED_ROLLBACK =
-  "trypact: the rollback of one query runner has also undone the statements of another, because " +
-  "they share the handler's connection; run their transactions one after another";
+  "trypact: the rollback of a query runner would also undo other writes of the handler, because " +
+  "they share its connection; while its transaction is open, write only through that runner";
 const ROLLBACK_FAILED = "trypact: the rollback of a nested transaction has failed";
 
-/** A view of a data source whose query runners all use the connection of the fence's runner. */
-export class JoinedSource {
-  readonly view: DataSource;
+/** Creates views of a data source, and query runners, that all use the fence's connection. */
+export class JoinedRunners {
   /** The open savepoints, the oldest first. */
   #savepoints: Savepoint[] = [];
   #savepointCount = 0;
 
+  /** @param send passes a statement through the loan to the fence's connection */
   constructor(
-    source: DataSource,
+    private readonly source: DataSource,
     private readonly fenceRunner: QueryRunner,
+    private readonly send: Query,
     private readonly loan: Loan,
-  ) {
-    // Each operation of a data source, its repositories and its builders asks the driver for a runner.
-    const driver = derive(source.driver, { createQueryRunner: () => this.#createRunner() });
+  ) {}
+
+  /**
+   * Sends a statement of a runner.
+   *
+   * @param lineage that runner, and those through whose data source it was created
+   */
+  query(lineage: QueryRunner[], sql: string, ...options: unknown[]): Promise<unknown> {
+    if (!WRITES_NOTHING.test(sql)) {
+      for (const each of this.#savepoints) each.isShared ||= !lineage.includes(each.runner);
+    }
+    return this.send(sql, ...options);
+  }
+
+  /** Returns the data source of the first runner. Its operations use that runner or a new one. */
+  viewOf(lineage: QueryRunner[]): DataSource {
+    const { source } = this;
+    const runner = lineage[0]!;
+    const createQueryRunner = () => this.#createRunner(lineage);
+    const driver = derive(source.driver, { createQueryRunner });
     for (const name of POOL_MEMBERS) {
       Object.defineProperty(driver, name, { get: () => rejectPoolMember(name) });
     }
-    let manager: HasSource | undefined;
+    // Each method passes a runner, because a lazy relation or a library that has wrapped the method
+    // would otherwise take one from the real data source.
     const view: DataSource = derive(source, {
       driver,
-      get manager() {
-        return (manager ??= view.createEntityManager());
-      },
+      manager: runner.manager,
+      createQueryRunner,
+      transaction: (...values: unknown[]) => createQueryRunner().manager.transaction(...values),
+      query: (sql: string, parameters: unknown, chosen = runner) =>
+        source.query(sql, parameters, chosen),
+      createQueryBuilder: (entityOrRunner: unknown, alias: unknown, chosen = runner) =>
+        alias
+          ? source.createQueryBuilder.call(view, entityOrRunner, alias, chosen)
+          : source.createQueryBuilder.call(view, entityOrRunner ?? runner),
+      createEntityManager: (chosen?: QueryRunner) =>
+        chosen ? source.createEntityManager.call(view, chosen) : createQueryRunner().manager,
     });
     setSource(driver, () => view);
-    this.view = view;
+    return view;
   }
 
   /** Returns a runner whose transactions are savepoints, and whose release keeps the connection. */
-  #createRunner(): QueryRunner {
-    const { fenceRunner } = this;
-    const innermost = () => this.#savepoints.filter((each) => each.runner === runner).at(-1);
-    const runner: QueryRunner = derive(fenceRunner, {
-      manager: undefined,
-      get isTransactionActive() {
-        return innermost() !== undefined;
-      },
-      // Subscribers read it from the fence's runner.
-      get data() {
-        return fenceRunner.data;
-      },
-      set data(value) {
-        fenceRunner.data = value;
-      },
-      query: (sql: string, ...options: unknown[]) => {
-        for (const each of this.#savepoints) each.isShared ||= each.runner !== runner;
-        return fenceRunner.query(sql, ...options);
-      },
-      startTransaction: () => this.#begin(runner),
-      commitTransaction: async () => this.#commit(innermost() ?? rejectWithoutTransaction()),
-      rollbackTransaction: async () => this.#rollBack(innermost() ?? rejectWithoutTransaction()),
+  #createRunner(parents: QueryRunner[]): QueryRunner {
+    const runner = this.source.createQueryRunner();
+    const lineage = [runner, ...parents];
+    const view = this.viewOf(lineage);
+    for (const holder of [runner, runner.manager]) setSource(holder, () => view);
+    const step = (name: string, work: () => Promise<void>) => async () => {
+      await runner.broadcaster.broadcast(`BeforeTransaction${name}`);
+      await work();
+      runner.isTransactionActive = this.#savepoints.some((each) => each.runner === runner);
+      await runner.broadcaster.broadcast(`AfterTransaction${name}`);
+    };
+    return Object.assign(runner, {
+      connect: () => this.fenceRunner.connect(),
+      query: (sql: string, ...options: unknown[]) => this.query(lineage, sql, ...options),
+      startTransaction: step("Start", () => this.#begin(runner)),
+      commitTransaction: step("Commit", () => this.#commit(this.#innermostOf(runner))),
+      rollbackTransaction: step("Rollback", () => this.#rollBack(this.#innermostOf(runner))),
       async release() {},
     });
-    setSource(runner, () => this.view);
-    this.view.createEntityManager(runner);
-    return runner;
+  }
+
+  #innermostOf(runner: QueryRunner): Savepoint {
+    const savepoint = this.#savepoints.filter((each) => each.runner === runner).at(-1);
+    if (!savepoint) throw new Error("trypact: this query runner has not started a transaction");
+    return savepoint;
   }
 
   async #begin(runner: QueryRunner): Promise<void> {
     // TypeORM's own names would collide if two runners began at once.
     const name = `trypact_nested_${++this.#savepointCount}`;
     this.#savepoints.push({ name, runner, isShared: false, onEnd: this.loan.noteSavepoint() });
-    await this.fenceRunner.query(`SAVEPOINT ${name}`);
+    await this.send(`SAVEPOINT ${name}`);
   }
 
   async #commit(savepoint: Savepoint): Promise<void> {
     // A release would also remove the later savepoints, which other runners still need.
     if (savepoint === this.#savepoints.at(-1)) {
-      await this.fenceRunner.query(`RELEASE SAVEPOINT ${savepoint.name}`);
+      await this.send(`RELEASE SAVEPOINT ${savepoint.name}`);
     }
     this.#close(savepoint);
   }
@@ -123,9 +158,9 @@ export class JoinedSource {
       this.loan.preventCommit(SHARED_ROLLBACK);
     } else {
       // An error here would replace the one that the caller is about to rethrow, such as a refusal.
-      await this.fenceRunner
-        .query(`ROLLBACK TO SAVEPOINT ${savepoint.name}`)
-        .catch((cause) => this.loan.preventCommit(`${ROLLBACK_FAILED}: ${cause}`));
+      await this.send(`ROLLBACK TO SAVEPOINT ${savepoint.name}`).catch((cause) =>
+        this.loan.preventCommit(`${ROLLBACK_FAILED}: ${cause}`),
+      );
     }
     this.#close(savepoint);
   }
@@ -145,10 +180,6 @@ export function setSource(holder: object, get: () => DataSource): void {
 /** Returns an object that inherits from `base`, whose methods then use the given members. */
 function derive<T extends object>(base: T, members: object): T {
   return Object.create(base, Object.getOwnPropertyDescriptors(members));
-}
-
-function rejectWithoutTransaction(): never {
-  throw new Error("trypact: this query runner has not started a transaction");
 }
 
 function rejectPoolMember(name: string): never {

@@ -4,13 +4,9 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 
 import { RESTORE_AUTOCOMMIT, SUSPEND_AUTOCOMMIT } from "./autocommit.js";
-import { hasMethod } from "./guards.js";
+import { hasMethod, rejectTransactionControl } from "./guards.js";
 import type { Loan } from "./loan.js";
-import { JoinedSource, type QueryRunner, setSource } from "./typeorm-source.js";
-
-const EARLY_COMMIT =
-  "trypact: a handler must not commit the fence's transaction; call startTransaction before " +
-  "commitTransaction";
+import { JoinedRunners, type Query, type QueryRunner, setSource } from "./typeorm-source.js";
 
 /** Distinguishes the statements of the fence and of TypeORM's commit from those of business code. */
 const sender = new AsyncLocalStorage<object>();
@@ -45,21 +41,25 @@ export async function lendRunner<T>(
   const [owner, borrower] = [sender.getStore(), {}];
   const isOwner = () => sender.getStore() === owner;
 
-  const source = runner.dataSource ?? runner.connection;
-  const joined = new JoinedSource(source, runner, loan).view;
-  // A subscriber that runs after the commit needs the real data source.
-  for (const holder of [runner, runner.manager]) {
-    setSource(holder, () => (isOwner() ? source : joined));
-  }
-  runner.connect = () => (isOwner() ? connect() : loan.send(connect));
-  runner.query = async (sql, ...options) => {
-    if (isOwner()) return query(sql, ...options);
-    if (sql === "COMMIT") throw loan.preventCommit(EARLY_COMMIT);
-    const sent = loan.send(() => query(sql, ...options));
+  const send: Query = async (sql, ...options) => {
     // TypeORM rolls the whole transaction back if a nested one cannot begin.
-    if (sql === "ROLLBACK") loan.end();
+    const isRollback = sql === "ROLLBACK";
+    if (!isRollback) rejectTransactionControl(sql, loan);
+    const sent = loan.send(() => query(sql, ...options));
+    if (isRollback) loan.end();
     return sent;
   };
+  const source = runner.dataSource ?? runner.connection;
+  const joined = new JoinedRunners(source, runner, send, loan);
+  const view = joined.viewOf([runner]);
+  // The subscribers of the commit get the real data source. The owner's context alone does not
+  // prove that, because the callbacks of a new connection inherit it.
+  for (const holder of [runner, runner.manager]) {
+    setSource(holder, () => (loan.hasEnded && isOwner() ? source : view));
+  }
+  runner.connect = () => (isOwner() ? connect() : loan.send(connect));
+  runner.query = (sql, ...options) =>
+    isOwner() ? query(sql, ...options) : joined.query([runner], sql, ...options);
   runner.release = async () => {
     if (sender.getStore() === borrower) return;
     // The handler may still be running, if `run` has a timeout.

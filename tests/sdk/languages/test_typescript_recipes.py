@@ -228,9 +228,21 @@ def test_handler_fails_when_it_returns_before_its_statements(service: Service, n
         service.process.wait_for(f"{sku}.*the handler has returned before")
 
 
-@pytest.mark.parametrize("name", [*RECIPES[1:], "prisma_extended"])
+@each_recipe
+def test_unhandled_refusal_refuses_when_the_process_survives(service: Service, name: str) -> None:
+    basket = replace(action_of(service, name), name=f"{name}.basket")
+    for event in ("unhandledRejection", "uncaughtException"):
+        assert basket.call("try", basket.add_item(), f"track {event}") == OK
+        sku = basket.add_item()
+
+        answer = basket.call("try", sku, "lose refusal")
+
+        assert (answer.get("refused"), basket.row(sku)) == ("SOLD_OUT", UNCHANGED), event
+
+
+@pytest.mark.parametrize("name", [*RECIPES, "prisma_extended"])
 def test_no_way_from_the_handlers_argument_leaves_the_fence(service: Service, name: str) -> None:
-    """`recipes/ways.ts` lists the ways of each ORM."""
+    """`recipes/ways.ts` lists the ways of each ORM and driver."""
     action = replace(action_of(service, name), name=f"{name}.way")
 
     def send(way: str, then: str = "") -> tuple[str, tuple[int, int]]:
@@ -256,18 +268,30 @@ def test_no_way_from_the_handlers_argument_leaves_the_fence(service: Service, na
     assert {case: send(*case) for case in expected} == expected
 
 
-def test_typeorm_runners_may_overlap_unless_one_rolls_back(service: Service) -> None:
+def test_typeorm_runner_never_undoes_other_writes_silently(service: Service) -> None:
     action = replace(action_of(service, "typeorm"), name="typeorm.lines")
-    for then, answer, row in [
-        ("", OK, HELD),
-        *[(n, FAILED, UNCHANGED) for n in ("first", "second")],
-    ]:
+    for rolled_back in ("", "first", "second", "outside of its runner"):
         sku = action.add_item()
 
-        assert action.send("try", sku, {"sku": sku, "then": then}, kind="saga") == answer
+        answer = action.send("try", sku, {"sku": sku, "then": rolled_back}, kind="saga")
 
-        assert action.row(sku) == row
-    service.process.wait_for("run their transactions one after another")
+        assert (answer, action.row(sku)) == ((FAILED, UNCHANGED) if rolled_back else (OK, HELD))
+    service.process.wait_for("write only through that runner")
+
+
+def test_typeorm_runner_notifies_subscribers(service: Service) -> None:
+    action = replace(action_of(service, "typeorm"), name="typeorm.events")
+
+    answer = action.send("try", action.add_item(), None, kind="saga")
+
+    assert answer == {"ok": ["commit", "rollback"]}
+
+
+def test_typeorm_loads_lazy_relations_in_the_fences_transaction(service: Service) -> None:
+    action = replace(action_of(service, "typeorm"), name="typeorm.lazy")
+    sku = action.add_item()
+
+    assert action.send("try", sku, sku, kind="saga") == {"ok": 2}
 
 
 def test_typeorm_data_source_of_the_application_outlasts_the_handler(service: Service) -> None:
@@ -333,7 +357,7 @@ def test_runner_may_catch_the_error_of_the_work(service: Service, name: str) -> 
         ("run_not_awaited", "run must call work once and return its result"),
         ("ignores_rollback", "run must call work once and return its result"),
         ("no_commit", "run has returned without a commit"),
-        ("wrapped", "With an ORM, pass"),
+        ("wrapped", "instead of creating the ORM around db"),
     ],
 )
 def test_mistake_fails_at_its_first_call(service: Service, name: str, remedy: str) -> None:
@@ -342,9 +366,8 @@ def test_mistake_fails_at_its_first_call(service: Service, name: str, remedy: st
 
     assert "error" in action.call("try", sku)
 
-    service.process.wait_for(f"{sku}.*{remedy}")
-    has_committed = name == "wrapped" and not is_postgres(service)
-    assert action.row(sku) == (HELD if has_committed else UNCHANGED)
+    service.process.wait_for(remedy if name == "wrapped" else f"{sku}.*{remedy}")
+    assert action.row(sku) == UNCHANGED
     if name == "no_commit":
         assert "closed" not in action.call("skip", sku)
 
