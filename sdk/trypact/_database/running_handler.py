@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 if TYPE_CHECKING:
     from sqlalchemy import Dialect
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 class RunningTransaction(Protocol):
     """The part of the guard's transaction that the code around a handler uses."""
 
+    # The library's connection.
+    handle: Any
     dialect: "Dialect"
     # Whether the participant has several databases, so that any other one may be a tenant's.
     is_tenant: bool

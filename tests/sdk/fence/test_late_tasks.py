@@ -335,6 +335,23 @@ async def test_task_gets_no_session_while_the_fence_waits_for_a_statement(servic
 
 
 @on(ASYNC)
+@pytest.mark.parametrize("waits", [False, True], ids=["during the rollback", "after it"])
+async def test_connection_of_the_session_rejects_its_first_statement_after_a_refusal(
+    service: Service, waits: bool
+) -> None:
+    async def handler(call: Any, session: Any) -> None:
+        connection = await session.connection()
+        service.start(lambda: connection.execute(SELL), waits=waits)
+        raise Refuse("no")
+
+    async with asyncio.timeout(SECONDS_MAX):
+        assert await service.try_(handler) == Refused("no")
+    (late,) = await service.results()
+    assert "execute was called after its handler had ended" in str(late)
+    assert service.store.stock() == UNCHANGED
+
+
+@on(ASYNC)
 @pytest.mark.parametrize("handle", ["session", "scoped session", "connection of the session"])
 async def test_handler_fails_when_it_returns_with_a_statement_in_flight(
     service: Service, handle: str

@@ -42,7 +42,8 @@ class _Statements:
     would follow the rollback, and be committed by the next transaction on that connection.
     """
 
-    def __init__(self, handle: object) -> None:
+    def __init__(self, handle: object, connection: object) -> None:
+        self._connection = connection
         self._created: list[_Coroutine] = []
         self._in_flight: set[asyncio.Future[None]] = set()
         self._handles = {handle}
@@ -58,7 +59,7 @@ class _Statements:
 
     async def _run(self, owner: object, name: str, call: Callable[[], Awaitable[object]]) -> object:
         if self._has_ended:
-            if owner in self._handles:
+            if self._is_handlers(owner):
                 raise ParticipantError(
                     f"{name} was called after its handler had ended; a task that outlives the "
                     "handler needs its own connection or session"
@@ -74,6 +75,12 @@ class _Statements:
         finally:
             self._in_flight.remove(finished)
             finished.set_result(None)
+
+    def _is_handlers(self, owner: object) -> bool:
+        # The result of `session.connection()` may have had no call while the handler ran.
+        if isinstance(owner, AsyncConnection) and owner.sync_connection is self._connection:
+            return True
+        return owner in self._handles
 
     def require_awaited(self, transaction: RunningTransaction) -> None:
         """Reject a handler that has returned without awaiting a call."""
@@ -112,7 +119,7 @@ def in_greenlet(handler: Callable[..., Awaitable[ResultT] | ResultT]) -> Callabl
         handle = as_async(last) if isinstance(last, Connection) else last
         if (transaction := running_transaction()) is None:
             return wait(*others, handle)
-        statements = _Statements(handle)
+        statements = _Statements(handle, transaction.handle)
         token = _statements.set(statements)
         try:
             result = wait(*others, handle)
