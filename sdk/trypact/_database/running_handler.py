@@ -139,7 +139,6 @@ def allow_other_connections() -> Iterator[None]:
     """Let a handler write on connections other than that of its local transaction.
 
     Such a write is not rolled back after a refusal or a crash, and each retry writes it again.
-    A task that starts in this block can use the scoped session even after the handler has refused.
 
     >>> def log_attempt(call, connection):
     ...     with allow_other_connections(), engine.begin() as other:

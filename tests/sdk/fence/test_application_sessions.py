@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
+from contextvars import Context
 from pathlib import Path
 from typing import Any
 
@@ -23,12 +24,7 @@ from trypact._call import IncomingCall, Ok, Refused
 from trypact._enums import Kind, Operation
 from trypact.contrib.flask import Trypact
 from trypact.errors import ParticipantError
-from trypact.fence import (
-    AsyncSqlAlchemyFence,
-    DjangoFence,
-    SqlAlchemyFence,
-    allow_other_connections,
-)
+from trypact.fence import AsyncSqlAlchemyFence, DjangoFence, SqlAlchemyFence
 from trypact.inbox import Consumer, Inbox
 from werkzeug.serving import make_server
 
@@ -355,11 +351,10 @@ async def test_async_scoped_session_joins_in_tasks_until_handler_returns(engine:
 
     async def background() -> None:
         await returned.wait()
-        with allow_other_connections():
-            await service()
+        await service()
 
     async def handler(call: Any, session: Any) -> None:
-        later.append(asyncio.create_task(background()))
+        later.append(asyncio.create_task(background(), context=Context()))
         await asyncio.create_task(service())
         raise Refuse("no")
 

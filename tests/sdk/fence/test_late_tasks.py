@@ -238,6 +238,8 @@ async def test_task_gets_no_session_after_its_handler_has_refused_or_failed(
             service.start(service.sell, waits=waits)
             service.start(service.add, waits=waits)
         service.start(partial(add_in_savepoint, session))
+        with allow_other_connections():
+            service.start(service.sell)
 
     callers = service.db()
     await ENDINGS[ending](service, start_lines)
@@ -403,7 +405,6 @@ def test_handler_fails_when_it_returns_with_a_write_to_mongodb_in_flight(store: 
 @pytest.mark.parametrize(
     "way",
     [
-        "allowed task",
         "empty context",
         "own session",
         "other scoped session",
@@ -424,9 +425,6 @@ async def test_work_that_must_outlive_a_refusal_is_committed(service: Service, w
 
     async def start(session: Any) -> None:
         match way:
-            case "allowed task":
-                with allow_other_connections():
-                    service.start(service.sell)
             case "empty context":
                 Context().run(service.start, service.sell)
             case "own session":
@@ -444,4 +442,30 @@ async def test_work_that_must_outlive_a_refusal_is_committed(service: Service, w
     await raises(Refuse("no"), service, start)
 
     assert not any(await service.results())
+    assert service.store.stock() == (10, 0, 1)
+
+
+# On SQLite, the worker would wait for the handler's write lock.
+@on(ASYNC[1:])
+@pytest.mark.parametrize("way", ["empty context", "own session"])
+async def test_worker_commits_by_itself_while_its_handler_runs(service: Service, way: str) -> None:
+    async def sell_in_scoped_session() -> None:
+        await service.sell()
+        await service.db.remove()
+
+    async def sell_in_own_session() -> None:
+        async with service.db.session_factory.begin() as own:
+            await own.execute(SELL)
+
+    async def handler(call: Any, session: Any) -> None:
+        if way == "empty context":
+            worker = asyncio.create_task(sell_in_scoped_session(), context=Context())
+        else:
+            with allow_other_connections():
+                worker = asyncio.create_task(sell_in_own_session())
+        await asyncio.gather(session.execute(text("SELECT 1")), worker)
+        await session.execute(SELL)
+        raise Refuse("no")
+
+    assert await service.try_(handler) == Refused("no")
     assert service.store.stock() == (10, 0, 1)

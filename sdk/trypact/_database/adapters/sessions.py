@@ -66,9 +66,9 @@ _DISCARDED = (
     "writes that may fail or be undone"
 )
 _ABANDONED = (
-    "a task used the session after its handler had refused or failed; a task that must outlive the "
-    "handler needs its own session, or `with trypact.fence.allow_other_connections()` to get one "
-    "from the scoped session"
+    "a task used the session after its handler had refused or failed; start a task that must "
+    "outlive the handler with `asyncio.create_task(..., context=contextvars.Context())`, or give "
+    "it a session of its own"
 )
 
 # The entities that a handler's session has written in a local transaction that did not commit.
@@ -140,7 +140,7 @@ class _Registry:
     def _is_denied(self) -> bool:
         sessions = abandoned_sessions()
         factory = sessions.factory if isinstance(sessions, HandlerSessions) else None
-        return factory is not None and factory.registry is self and not others_allowed.get()
+        return factory is not None and factory.registry is self
 
     def __call__(self) -> EitherSession:
         if self._is_denied():
