@@ -34,6 +34,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       "the transaction %s would be decided inside an open Spring transaction, whose rollback would"
           + " undo your rows but not the decision; remove @Transactional or the TransactionTemplate"
           + " around this call, and write your rows in a local pivot, or in a branch of the block."
+          + " A transaction that is suspended, as by NOT_SUPPORTED or REQUIRES_NEW, is still open."
           + " If no row depends on the decision, call independent() first."
           + " See docs/how-to/local-writes.md";
 

@@ -58,7 +58,7 @@ final class CommitCheck {
   private boolean followSpringHooks() {
     if (!TransactionSynchronizationManager.isSynchronizationActive()
         || TransactionSynchronizationManager.getSynchronizations().stream()
-            .allMatch(OpenTransaction::isMarker)) {
+            .allMatch(OpenTransaction::isOwn)) {
       return false;
     }
     var check =

@@ -9,9 +9,9 @@ import trypact.internal.GuardedManager;
 
 /**
  * Shows {@link SpringTransactions} which transactions a handler requests, because Spring silently
- * drops the attributes of a method that joins. It also shows the client the transactions of a
- * {@code TransactionTemplate}, inside which a decision is rejected. Without Spring Boot, add it
- * with {@code @Import(TransactionGuard.class)}.
+ * drops the attributes of a method that joins. It also shows the client suspended transactions and
+ * those of a {@code TransactionTemplate}, inside which a decision is rejected. Without Spring Boot,
+ * add it with {@code @Import(TransactionGuard.class)}.
  *
  * <p>Each transaction manager gets a proxy with its interfaces, which rejects nothing outside of
  * handlers. Spring's own {@code validateExistingTransaction} would affect the whole application.

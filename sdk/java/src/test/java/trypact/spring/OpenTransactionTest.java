@@ -3,6 +3,7 @@ package trypact.spring;
 import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static org.springframework.transaction.support.TransactionSynchronizationManager.getSynchronizations;
 import static org.springframework.transaction.support.TransactionSynchronizationManager.isActualTransactionActive;
 import static org.springframework.transaction.support.TransactionSynchronizationManager.registerSynchronization;
 
@@ -136,6 +137,16 @@ class OpenTransactionTest {
     public void notSupported(Runnable code) {
       code.run();
     }
+
+    @Transactional(propagation = Propagation.REQUIRES_NEW)
+    public void requiresNew(Runnable code) {
+      code.run();
+    }
+
+    @Transactional(propagation = Propagation.REQUIRES_NEW, readOnly = true)
+    public void separateRead(Runnable code) {
+      code.run();
+    }
   }
 
   /** Runs code in some context. */
@@ -207,19 +218,87 @@ class OpenTransactionTest {
     Service service = serviceOf(managers.get("jpa"));
     Place writable = service::writable;
     Place openInView = this::openInView;
-    check(SENT, "a suspended transaction", writable.then(service::notSupported));
     check(SENT, "open-in-view", openInView.then(after(writable)));
   }
 
   @Test
+  void decisionIsRejectedWhileAWritableTransactionIsSuspended() {
+    for (String name : List.of("jpa", "jdbc")) {
+      Service service = serviceOf(managers.get(name));
+      Place writable = service::writable;
+      Place template = templateOf(managers.get(name));
+      suspensionsOf(service)
+          .forEach(
+              (way, suspension) -> {
+                String label = name + ", " + way;
+                check(REJECTED, label, writable.then(suspension));
+                check(REJECTED, label + " in a template", template.then(suspension));
+                check(
+                    REJECTED, label + " again", writable.then(after(suspension)).then(suspension));
+                check(
+                    REJECTED,
+                    label + " in a before-commit listener",
+                    writable.then(beforeCommitListener).then(suspension));
+              });
+    }
+  }
+
+  @Test
+  void decisionIsSentWhenTheSuspendedTransactionCannotLoseWrites() {
+    Service service = serviceOf(managers.get("jdbc"));
+    Place writable = service::writable;
+    Place readOnly = service::readOnly;
+    Place afterCommit = OpenTransactionTest::afterCommit;
+    suspensionsOf(service)
+        .forEach(
+            (way, suspension) -> {
+              check(SENT, way + " in readOnly", readOnly.then(suspension));
+              check(SENT, way + " in afterCommit", writable.then(afterCommit).then(suspension));
+              check(
+                  SENT,
+                  way + " in a listener",
+                  writable.then(afterCommitListener).then(suspension));
+              check(
+                  SENT,
+                  "afterCommit after " + way,
+                  writable.then(after(suspension)).then(afterCommit));
+              check(SENT, "after " + way, after(writable.then(suspension)));
+            });
+  }
+
+  @Test
+  void decisionIsRejectedInAnAfterCommitListenerWithAWritableTransaction() {
+    Service service = serviceOf(managers.get("jdbc"));
+    Place writable = service::writable;
+    Place listener = writable.then(afterCommitListener);
+
+    check(REJECTED, "@Transactional", listener.then(writable));
+    check(REJECTED, "REQUIRES_NEW", listener.then(service::requiresNew));
+  }
+
+  @Test
+  void joinedTemplatesAddNoSynchronizations() {
+    Place template = templateOf(managers.get("jdbc"));
+    template.accept(
+        () -> {
+          int before = getSynchronizations().size();
+          template.then(template).accept(() -> {});
+          assertEquals(before, getSynchronizations().size());
+        });
+  }
+
+  @Test
   void independentTransactionIsSentInAWritableTransaction() {
-    Place writable = serviceOf(managers.get("jdbc"))::writable;
-    DECISIONS.forEach(
-        (name, decision) ->
-            assertEquals(
-                List.of(SENT),
-                results(writable, order -> decision.accept(order.independent())),
-                name));
+    Service service = serviceOf(managers.get("jdbc"));
+    Place writable = service::writable;
+    for (Place place : List.of(writable, writable.then(service::notSupported))) {
+      DECISIONS.forEach(
+          (name, decision) ->
+              assertEquals(
+                  List.of(SENT),
+                  results(place, order -> decision.accept(order.independent())),
+                  name));
+    }
   }
 
   @Test
@@ -257,6 +336,12 @@ class OpenTransactionTest {
     check(SENT, "a handler", handler);
     check(SENT, "its @Transactional method", handler.then(writable));
     check(SENT, "Transaction.outside", handler.then(code -> Transaction.outside(code::run)));
+    check(
+        SENT,
+        "Transaction.outside while the fence's transaction is suspended",
+        handler
+            .then(serviceOf(manager)::separateRead)
+            .then(code -> Transaction.outside(code::run)));
     Place jdbcHandler = handlerOf(LocalTransactions.jdbc(pool));
     check(SENT, "a JDBC handler", jdbcHandler.then(serviceOf(managers.get("jdbc"))::writable));
     // A listener holds the fence's connection, so it may only send messages.
@@ -273,6 +358,13 @@ class OpenTransactionTest {
     check(REJECTED, "@Transactional", serviceOf(manager)::writable);
     check(REJECTED, "TransactionTemplate", templateOf(manager));
     check(SENT, "the test", Runnable::run);
+    Place writable = serviceOf(manager)::writable;
+    suspensionsOf(serviceOf(manager))
+        .forEach(
+            (way, suspension) -> {
+              check(REJECTED, way + " in @Transactional", writable.then(suspension));
+              check(SENT, way + " in the test", suspension);
+            });
   }
 
   @Test
@@ -282,6 +374,29 @@ class OpenTransactionTest {
     check(REJECTED, "@Transactional", writable);
     check(SENT, "afterCommit", writable.then(OpenTransactionTest::afterCommit));
     check(SENT, "an after-commit listener", writable.then(afterCommitListener));
+  }
+
+  /** Returns the places that suspend a transaction, and have no open writable one themselves. */
+  private Map<String, Place> suspensionsOf(Service service) {
+    Place requiresNew = service::requiresNew;
+    Place notSupported = service::notSupported;
+    Service second =
+        serviceOf(
+            TransactionGuard.of(
+                new DataSourceTransactionManager(new DelegatingDataSource(database))));
+    return Map.of(
+        "NOT_SUPPORTED",
+        notSupported,
+        "readOnly below NOT_SUPPORTED",
+        notSupported.then(service::readOnly),
+        "readOnly with REQUIRES_NEW",
+        service::separateRead,
+        "readOnly of a second manager",
+        second::readOnly,
+        "afterCommit of REQUIRES_NEW",
+        requiresNew.then(OpenTransactionTest::afterCommit),
+        "a listener of REQUIRES_NEW",
+        requiresNew.then(afterCommitListener));
   }
 
   private static void check(String expected, String label, Place place) {
