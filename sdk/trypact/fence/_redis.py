@@ -320,6 +320,7 @@ class _Pipeline(Pipeline):
         self.rejected: ParticipantError | None = None
         # The first error of a read after which another attempt can succeed; it may be caught too.
         self.interruption: Exception | None = None
+        self.is_handler_running = False
 
     @property
     def watching(self) -> bool:
@@ -380,21 +381,20 @@ class _Pipeline(Pipeline):
         return super().execute(raise_on_error)
 
     def pipeline(self, transaction: bool = True, shard_hint: object = None) -> Pipeline:
-        """Return a second pipeline, which raises ParticipantError unless a command only reads."""
-        second = super().pipeline(transaction, shard_hint)
+        """Return a second pipeline, which may send only reads while the handler runs."""
+        return _SecondPipeline(self, transaction, shard_hint)
 
-        def execute_command(*args: Any, **options: Any) -> Any:
-            name = str(args[0]).upper()
-            if name != "UNWATCH" and not self._is_read(name) and not others_allowed.get():
-                self._reject(
-                    f"{name} in a second pipeline is outside of the local transaction; queue it "
-                    "after multi() in the handler's pipeline, or use `with "
-                    "trypact.fence.allow_other_connections()` for a write that is never rolled back"
-                )
-            return Pipeline.execute_command(second, *args, **options)  # type: ignore[no-untyped-call]
-
-        vars(second)["execute_command"] = execute_command
-        return second
+    def check_other_command(self, command: Sequence[Any]) -> None:
+        """Raise ParticipantError if the running handler sends a write in a second pipeline."""
+        if not self.is_handler_running or others_allowed.get():
+            return
+        name = str(command[0]).upper()
+        if name != "UNWATCH" and not self._is_read(name):
+            self._reject(
+                f"{name} in a second pipeline is outside of the local transaction; queue it "
+                "after multi() in the handler's pipeline, or use `with "
+                "trypact.fence.allow_other_connections()` for a write that is never rolled back"
+            )
 
     def annotate_exception(self, *_: object, **__: object) -> None:
         """Keep the command out of an error's message, because it contains the user's data."""
@@ -448,6 +448,29 @@ class _Pipeline(Pipeline):
     def _reject(self, reason: str) -> NoReturn:
         self.rejected = ParticipantError(reason)
         raise self.rejected
+
+
+class _SecondPipeline(Pipeline):
+    """A pipeline that was created from a handler's pipeline, and is outside of its transaction.
+
+    A command is checked when it is sent, because a callback may execute what a handler has queued.
+    """
+
+    def __init__(self, first: _Pipeline, transaction: bool, shard_hint: Any) -> None:
+        super().__init__(first.connection_pool, first.response_callbacks, transaction, shard_hint)
+        self._first = first
+
+    def immediate_execute_command(self, *args: Any, **options: Any) -> Any:
+        self._first.check_other_command(args)
+        return super().immediate_execute_command(*args, **options)  # type: ignore[no-untyped-call]
+
+    def execute(self, raise_on_error: bool = True) -> list[Any]:
+        for command, _ in self.command_stack:
+            self._first.check_other_command(command)
+        return super().execute(raise_on_error)
+
+    def pipeline(self, transaction: bool = True, shard_hint: object = None) -> Pipeline:
+        return self._first.pipeline(transaction, shard_hint)
 
 
 class _Database:
@@ -627,12 +650,15 @@ class _Transaction:
 
     def run(self, handler: Callable[[Pipeline], ResultT], subject: str) -> ResultT:
         self._subject = subject
+        self.handle.is_handler_running = True
         try:
             result = handler(self.handle)
         except Exception as error:
             if not isinstance(error, RetryLater):
                 self._raise_interruption()
             raise
+        finally:
+            self.handle.is_handler_running = False
         self._raise_interruption()
         require_finished(result, subject)
         self._require_intact()
