@@ -19,7 +19,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Executable, Table
@@ -290,17 +290,21 @@ class SqlTransaction(SqlConnection):
 
     @contextmanager
     def rejecting_commit(self, connection: object) -> Iterator[None]:
-        """Reject the `commit` of a DB-API connection, which would bypass the library's events."""
-        # An attribute of the object hides the method of its class. A class in C may allow none.
-        attributes = getattr(connection, "__dict__", {})
-        if "commit" in attributes:
+        """Reject the methods of a DB-API connection that commit without the library's events."""
+        methods: dict[str, Callable[..., object]] = {"commit": lambda: self.reject_end("commit")}
+        # MySQL commits the open transaction at a BEGIN, and when autocommit is turned on.
+        if self.is_mysql and callable(getattr(type(connection), "begin", None)):
+            methods["begin"] = lambda: self.reject_end("call begin(), which commits")
+        if self.is_mysql and callable(getattr(type(connection), "autocommit", None)):
+            methods["autocommit"] = partial(self._set_autocommit, connection)
+        with hiding_methods(connection, methods):
             yield
-            return
-        attributes["commit"] = lambda: self.reject_end("commit")
-        try:
-            yield
-        finally:
-            attributes.pop("commit", None)
+
+    def _set_autocommit(self, connection: Any, *arguments: object, **options: object) -> object:
+        # The drivers have different names for the only parameter.
+        if any((*arguments, *options.values())):
+            self.reject_end("turn autocommit on, which commits")
+        return type(connection).autocommit(connection, *arguments, **options)
 
     def check_statement(self, text: str) -> None:
         """Reject a handler's statement if it would end the transaction, or hide the fence."""
@@ -425,6 +429,20 @@ class SqlDatabase(ABC):
     def has_begin_hooks(self) -> bool:
         """Whether the application runs code at the start of each transaction."""
         return False
+
+
+@contextmanager
+def hiding_methods(owner: object, methods: Mapping[str, Callable[..., object]]) -> Iterator[None]:
+    """Replace methods of one object during a block, except those that it has replaced itself."""
+    # An attribute of the object hides the method of its class. A class in C may allow none.
+    attributes = getattr(owner, "__dict__", {})
+    hidden = {name: method for name, method in methods.items() if name not in attributes}
+    attributes.update(hidden)
+    try:
+        yield
+    finally:
+        for name in hidden:
+            attributes.pop(name, None)
 
 
 @lru_cache(maxsize=1024)

@@ -10,7 +10,13 @@ from psycopg.abc import Query
 from psycopg.pq import TransactionStatus
 
 from trypact._call import ENDED_TRANSACTION, HID_DATABASE_ERROR
-from trypact._database.adapters.guard import BoundText, Driver, SqlConnection, SqlTransaction
+from trypact._database.adapters.guard import (
+    BoundText,
+    Driver,
+    SqlConnection,
+    SqlTransaction,
+    hiding_methods,
+)
 from trypact._database.adapters.psycopg_pipeline import replace_once, run_directly, run_pipeline
 from trypact._database.compiled import Parameters
 from trypact._database.queries import Result
@@ -33,6 +39,23 @@ class Psycopg(Driver):
         pgconn = connection.driver_connection.pgconn
         # A listener of the pool or of the connection may have begun the transaction.
         return pgconn.transaction_status == TransactionStatus.IDLE and not pgconn.pipeline_status
+
+
+class AsyncPsycopg(Psycopg):
+    """Async connections, which only SQLAlchemy passes to handlers."""
+
+    @contextmanager
+    def watched(self, transaction: SqlTransaction) -> Iterator[None]:
+        connection = transaction.driver_connection
+
+        def block(*arguments: object, **options: object) -> object:
+            # After a rollback, the block would commit by itself, instead of being a savepoint.
+            if connection.pgconn.transaction_status == TransactionStatus.IDLE:
+                transaction.reject(ENDED_TRANSACTION)
+            return type(connection).transaction(connection, *arguments, **options)
+
+        with super().watched(transaction), hiding_methods(connection, {"transaction": block}):
+            yield
 
 
 class SyncPsycopg(Psycopg):
@@ -88,7 +111,7 @@ class SyncPsycopg(Psycopg):
 
 
 SYNC_PSYCOPG = SyncPsycopg()
-ASYNC_PSYCOPG = Psycopg()
+ASYNC_PSYCOPG = AsyncPsycopg()
 
 
 class _CheckedCursor(Cursor):
