@@ -3,12 +3,13 @@
 Each way writes once, and commits as code would that does not run in a handler.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from enum import Enum, auto
 from itertools import count
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import psycopg
 import pytest
@@ -26,9 +27,14 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from trypact._call import Ok, Refused
 from trypact._participant.handlers.sessions import blocking_handler
 from trypact.errors import Refuse
-from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, allow_other_connections
+from trypact.fence import (
+    AsyncSqlAlchemyFence,
+    SqlAlchemyFence,
+    after_transaction,
+    allow_other_connections,
+)
 
-from tests.sdk.fence.stock import ASYNC, DJANGO, MONGODB, PSYCOPG, Shop, open_store
+from tests.sdk.fence.stock import ASYNC, DJANGO, MONGODB, MYSQL_FAMILY, PSYCOPG, Shop, open_store
 from tests.support.databases import REDIS_STOCK, update
 from tests.support.mongodb_stock import finish
 from tests.support.servers.redis import DEPLOYMENTS
@@ -40,15 +46,34 @@ ONE_MORE = {"_id": "a"}, {"$inc": {"sold": 1}}
 class Effect(Enum):
     # The write is committed or rolled back with the fence's row.
     JOINS = auto()
-    # The call fails, and neither the write nor the fence's row is committed.
-    FAILS = auto()
     # The write survives a refusal. docs/reference/pitfalls.md must list each such way.
     ESCAPES = auto()
+    # The call fails, but the write and the fence's row are committed. That page lists these too.
+    COMMITS_EARLY = auto()
 
 
-JOINS, FAILS, ESCAPES = Effect
+class Fails(NamedTuple):
+    """The call fails, and neither the write nor the fence's row is committed."""
+
+    # A pattern for the start of "class: message".
+    error: str
+
+
+JOINS, ESCAPES, COMMITS_EARLY = Effect
+COMMIT = Fails("ParticipantError: .* must not commit")
+ENDED = Fails("ParticipantError: .* ended its local transaction")
+OTHER_CONNECTION = Fails("ParticipantError: .* writes on another connection")
+HAS_BEGUN = Fails("InvalidRequestError: .* can't call begin")
+ISOLATION = Fails("InvalidRequestError: .* isolation_level may not be altered")
+NO_CONNECT = Fails("AttributeError: .* no attribute 'connect'")
+IN_ATOMIC = Fails("TransactionManagementError: This is forbidden when an 'atomic' block is active")
+EXECUTE = Fails(r"ParticipantError: execute\(\) would end the local transaction")
+SECOND_PIPELINE = Fails("ParticipantError: HINCRBY in a second pipeline")
+ENDS_SESSION = Fails("ParticipantError: .* tried to end its local transaction or to start one")
+OTHER_SESSION = Fails("ParticipantError: .* with another client or session")
+
 Way: TypeAlias = Callable[[Any], object]
-Ways: TypeAlias = dict[str, tuple[Effect, Way]]
+Ways: TypeAlias = dict[str, tuple[Effect | Fails, Way]]
 
 
 def sell(target: Any) -> Any:
@@ -88,7 +113,7 @@ def sell_and_commit(block: Any) -> None:
 
 
 def sell_on_raw(connection: Any) -> None:
-    within(closing(connection), lambda raw: commit(sell_with_cursor(raw)))
+    within(closing(connection), lambda own: commit(sell_with_cursor(own)))
 
 
 def session_on(bind: Any, **options: Any) -> Any:
@@ -108,6 +133,16 @@ def pooled(connection: Any) -> Any:
     return sync(connection).connection
 
 
+def raw(connection: Any) -> Any:
+    """Return the driver's connection below a connection of SQLAlchemy or of Django."""
+    below = pooled(connection)
+    return getattr(below, "driver_connection", below)
+
+
+def sell_on_pooled(connection: Any) -> None:
+    sell_with_cursor(pooled(connection))
+
+
 CONNECTION: Ways = {
     "execute": (JOINS, sell),
     "execution_options": (JOINS, lambda c: sell(finish(c.execution_options(logging_token="a")))),
@@ -117,33 +152,77 @@ CONNECTION: Ways = {
         JOINS,
         lambda c: within((session := session_on(c)).begin(), lambda _: sell(session)),
     ),
-    "connection.cursor": (JOINS, lambda c: sell_with_cursor(pooled(c))),
-    "commit": (FAILS, lambda c: commit(sell(c))),
-    "begin": (FAILS, lambda c: within(c.begin(), lambda _: sell(c))),
-    "begin_twophase": (FAILS, lambda c: within(sync(c).begin_twophase(), lambda _: sell(c))),
-    "get_transaction.commit": (FAILS, lambda c: commit(sync(sell(c)).get_transaction())),
-    "rollback": (FAILS, lambda c: (finish(c.rollback()), commit(sell(c)))),
-    "close": (FAILS, lambda c: finish(sell(c).close())),
+    "connection.cursor": (JOINS, sell_on_pooled),
+    "commit": (COMMIT, lambda c: commit(sell(c))),
+    "begin": (HAS_BEGUN, lambda c: within(c.begin(), lambda _: sell(c))),
+    "begin_twophase": (
+        Fails("InvalidRequestError: Cannot start a two phase"),
+        lambda c: within(sync(c).begin_twophase(), lambda _: sell(c)),
+    ),
+    "get_transaction.commit": (COMMIT, lambda c: commit(sync(sell(c)).get_transaction())),
+    "rollback": (
+        Fails(f"{ENDED.error}|{COMMIT.error}"),
+        lambda c: (finish(c.rollback()), commit(sell(c))),
+    ),
+    "close": (ENDED, lambda c: finish(sell(c).close())),
     "AUTOCOMMIT": (
-        FAILS,
+        ISOLATION,
         lambda c: sell(finish(c.execution_options(isolation_level="AUTOCOMMIT"))),
     ),
     "Session(connection, control_fully)": (
-        FAILS,
+        COMMIT,
         lambda c: sell_and_commit(session_on(c, join_transaction_mode="control_fully")),
     ),
-    "connection.commit": (FAILS, lambda c: commit(pooled(sell(c)))),
-    "driver_connection.commit": (FAILS, lambda c: commit(pooled(sell(c)).driver_connection)),
-    "engine.begin": (FAILS, lambda c: within(c.engine.begin(), sell)),
-    "engine.connect": (FAILS, lambda c: sell_and_commit(c.engine.connect())),
+    "connection.commit": (COMMIT, lambda c: commit(pooled(sell(c)))),
+    "driver_connection.commit": (COMMIT, lambda c: commit(raw(sell(c)))),
+    "dbapi_connection.commit": (COMMIT, lambda c: commit(pooled(sell(c)).dbapi_connection)),
+    "engine.begin": (OTHER_CONNECTION, lambda c: within(c.engine.begin(), sell)),
+    "engine.connect": (OTHER_CONNECTION, lambda c: sell_and_commit(c.engine.connect())),
     "engine with AUTOCOMMIT": (
-        FAILS,
+        OTHER_CONNECTION,
         lambda c: within(c.engine.execution_options(isolation_level="AUTOCOMMIT").connect(), sell),
     ),
-    "Session(engine)": (FAILS, lambda c: sell_and_commit(session_on(c.engine))),
-    "create_engine(engine.url)": (FAILS, lambda c: within(second_engine(c).begin(), sell)),
+    "Session(engine)": (OTHER_CONNECTION, lambda c: sell_and_commit(session_on(c.engine))),
+    "create_engine(engine.url)": (
+        OTHER_CONNECTION,
+        lambda c: within(second_engine(c).begin(), sell),
+    ),
     "engine.raw_connection": (ESCAPES, lambda c: sell_on_raw(sync(c).engine.raw_connection())),
     "engine.pool.connect": (ESCAPES, lambda c: sell_on_raw(c.engine.pool.connect())),
+}
+
+# The following ways add to those of a connection, or replace them, for some drivers.
+MYSQL_DRIVER: Ways = {
+    "driver_connection.begin": (
+        Fails("ParticipantError: .* must not call begin"),
+        lambda c: (finish(raw(c).begin()), sell_on_pooled(c), commit(raw(c))),
+    ),
+    "driver_connection.autocommit(True)": (
+        Fails("ParticipantError: .* must not turn autocommit on"),
+        lambda c: (finish(raw(c).autocommit(True)), sell_on_pooled(c)),
+    ),
+    "driver_connection.autocommit(False)": (
+        JOINS,
+        lambda c: (finish(raw(c).autocommit(False)), sell_on_pooled(c)),
+    ),
+}
+PSYCOPG_DRIVER: Ways = {
+    "driver_connection.transaction": (
+        JOINS,
+        lambda c: within(raw(c).transaction(), lambda _: sell(c)),
+    ),
+    "driver_connection.rollback, transaction": (
+        ENDED,
+        lambda c: (finish(raw(c).rollback()), within(raw(c).transaction(), lambda _: sell(c))),
+    ),
+}
+ASYNCPG_DRIVER: Ways = {
+    "driver_connection.commit": (
+        Fails("AttributeError: .* no attribute 'commit'"),
+        lambda c: commit(raw(sell(c))),
+    ),
+    # SQLAlchemy's adapter has slots, so its method cannot be replaced.
+    "dbapi_connection.commit": (COMMITS_EARLY, lambda c: commit(pooled(sell(c)).dbapi_connection)),
 }
 
 
@@ -167,24 +246,32 @@ SESSION: Ways = {
     "get_bind": (JOINS, lambda s: sell(s.get_bind())),
     "Session(get_bind)": (JOINS, lambda s: sell_and_commit(Session(s.get_bind()))),
     "connection with AUTOCOMMIT": (
-        FAILS,
+        ISOLATION,
         lambda s: sell(finish(s.connection(execution_options={"isolation_level": "AUTOCOMMIT"}))),
     ),
-    "connection.commit": (FAILS, lambda s: commit(sell(connection_of(s)))),
-    "connection.connection.commit": (FAILS, lambda s: commit(pooled(sell(connection_of(s))))),
-    "connection.engine.begin": (FAILS, lambda s: within(connection_of(s).engine.begin(), sell)),
-    "get_bind.connect": (FAILS, lambda s: sell_and_commit(s.get_bind().connect())),
-    "get_bind.begin": (FAILS, lambda s: within(s.get_bind().begin(), sell)),
-    "get_bind.engine.begin": (FAILS, lambda s: within(s.get_bind().engine.begin(), sell)),
-    "bind.connect": (FAILS, lambda s: sell_and_commit(s.bind.connect())),
-    "bind.begin": (FAILS, lambda s: within(s.bind.begin(), sell)),
+    "connection.commit": (COMMIT, lambda s: commit(sell(connection_of(s)))),
+    "connection.connection.commit": (COMMIT, lambda s: commit(pooled(sell(connection_of(s))))),
+    "connection.engine.begin": (
+        OTHER_CONNECTION,
+        lambda s: within(connection_of(s).engine.begin(), sell),
+    ),
+    "get_bind.connect": (NO_CONNECT, lambda s: sell_and_commit(s.get_bind().connect())),
+    "get_bind.begin": (HAS_BEGUN, lambda s: within(s.get_bind().begin(), sell)),
+    "get_bind.engine.begin": (
+        OTHER_CONNECTION,
+        lambda s: within(s.get_bind().engine.begin(), sell),
+    ),
 }
 # Its `bind` is the connection if the fence has an engine, and the engine if it has a factory.
 SESSION_OF_ENGINE: Ways = SESSION | {
     "Session(bind)": (JOINS, lambda s: sell_and_commit(session_on(s.bind))),
+    "bind.connect": (NO_CONNECT, lambda s: sell_and_commit(s.bind.connect())),
+    "bind.begin": (HAS_BEGUN, lambda s: within(s.bind.begin(), sell)),
 }
 SESSION_OF_FACTORY: Ways = SESSION | {
-    "Session(bind)": (FAILS, lambda s: sell_and_commit(session_on(s.bind))),
+    "Session(bind)": (OTHER_CONNECTION, lambda s: sell_and_commit(session_on(s.bind))),
+    "bind.connect": (OTHER_CONNECTION, lambda s: sell_and_commit(s.bind.connect())),
+    "bind.begin": (OTHER_CONNECTION, lambda s: within(s.bind.begin(), sell)),
 }
 
 PSYCOPG_CONNECTION: Ways = {
@@ -194,16 +281,22 @@ PSYCOPG_CONNECTION: Ways = {
     "transaction": (JOINS, lambda c: within(c.transaction(), lambda _: c.execute(SELL))),
     "pipeline": (JOINS, lambda c: within(c.pipeline(), lambda _: c.execute(SELL))),
     "pgconn": (JOINS, lambda c: c.pgconn.exec_(SELL.encode())),
-    "commit": (FAILS, lambda c: commit(sell_with_cursor(c))),
-    "cursor.connection.commit": (FAILS, lambda c: commit(c.execute(SELL).connection)),
-    "with connection": (FAILS, lambda c: within(c, sell_with_cursor)),
-    "rollback": (FAILS, lambda c: (c.rollback(), commit(sell_with_cursor(c)))),
+    "commit": (COMMIT, lambda c: commit(sell_with_cursor(c))),
+    "cursor.connection.commit": (COMMIT, lambda c: commit(c.execute(SELL).connection)),
+    "with connection": (COMMIT, lambda c: within(c, sell_with_cursor)),
+    "rollback": (ENDED, lambda c: (c.rollback(), commit(sell_with_cursor(c)))),
     "rollback, transaction": (
-        FAILS,
+        ENDED,
         lambda c: (c.rollback(), within(c.transaction(), lambda _: c.execute(SELL))),
     ),
-    "set_autocommit": (FAILS, lambda c: (c.set_autocommit(True), c.execute(SELL))),
-    "tpc_begin": (FAILS, lambda c: (c.tpc_begin("a"), c.execute(SELL), c.tpc_commit())),
+    "set_autocommit": (
+        Fails("ProgrammingError: can't change 'autocommit' now"),
+        lambda c: (c.set_autocommit(True), c.execute(SELL)),
+    ),
+    "tpc_begin": (
+        Fails("ProgrammingError: can't start two-phase"),
+        lambda c: (c.tpc_begin("a"), c.execute(SELL), c.tpc_commit()),
+    ),
     "connect(info.dsn)": (ESCAPES, lambda c: sell_on_raw(psycopg.connect(c.info.dsn))),
 }
 
@@ -217,13 +310,16 @@ DJANGO_CONNECTION: Ways = {
     ),
     "connection.cursor": (JOINS, lambda c: sell_with_cursor(c.connection)),
     "durable atomic": (
-        FAILS,
+        Fails("RuntimeError: A durable atomic block cannot be nested"),
         lambda c: within(transaction.atomic(c.alias, durable=True), lambda _: sell_with_cursor(c)),
     ),
-    "commit": (FAILS, lambda c: commit(sell_with_cursor(c))),
-    "set_autocommit": (FAILS, lambda c: sell_with_cursor(c).set_autocommit(True)),
-    "close": (FAILS, lambda c: (c.close(), sell_with_cursor(c))),
-    "connection.commit": (FAILS, lambda c: commit(sell_with_cursor(c).connection)),
+    "commit": (IN_ATOMIC, lambda c: commit(sell_with_cursor(c))),
+    "set_autocommit": (IN_ATOMIC, lambda c: sell_with_cursor(c).set_autocommit(True)),
+    "close": (
+        Fails("FenceUnavailable: .* is closed|TransactionManagementError: An error occurred"),
+        lambda c: (c.close(), sell_with_cursor(c)),
+    ),
+    "connection.commit": (COMMIT, lambda c: commit(sell_with_cursor(c).connection)),
     "copy": (ESCAPES, lambda c: sell_on_raw(c.copy())),
     "get_new_connection": (
         ESCAPES,
@@ -250,18 +346,37 @@ def read_in_second_pipeline(pipeline: Any) -> None:
 PIPELINE: Ways = {
     "multi": (JOINS, queue),
     "pipeline that reads": (JOINS, read_in_second_pipeline),
-    "without multi": (FAILS, increment),
-    "execute": (FAILS, lambda p: queue(p).execute()),
-    "with pipeline": (FAILS, lambda p: within(p, queue)),
-    "reset": (FAILS, lambda p: (p.reset(), increment(p).execute())),
-    "pipeline": (FAILS, lambda p: increment(p.pipeline()).execute()),
-    "pipeline without transaction": (FAILS, lambda p: increment(p.pipeline(False)).execute()),
+    "without multi": (Fails("ParticipantError: HINCRBY before multi"), increment),
+    "execute": (EXECUTE, lambda p: queue(p).execute()),
+    "with pipeline": (ENDED, lambda p: within(p, queue)),
+    "reset": (EXECUTE, lambda p: (p.reset(), increment(p).execute())),
+    "pipeline": (SECOND_PIPELINE, lambda p: increment(p.pipeline()).execute()),
+    "pipeline without transaction": (
+        SECOND_PIPELINE,
+        lambda p: increment(p.pipeline(False)).execute(),
+    ),
     "pipeline that watches": (
-        FAILS,
+        SECOND_PIPELINE,
         lambda p: within(p.pipeline(), lambda own: (own.watch(REDIS_STOCK), increment(own))),
     ),
-    "transaction": (FAILS, lambda p: p.transaction(queue, REDIS_STOCK)),
-    "client": (FAILS, lambda p: increment(p.client())),
+    "transaction": (
+        Fails("TypeError: 'bool' object is not callable"),
+        lambda p: p.transaction(queue, REDIS_STOCK),
+    ),
+    "client": (Fails("TypeError: .* argument 'connection_pool'"), lambda p: increment(p.client())),
+    "pipeline of a pipeline": (
+        SECOND_PIPELINE,
+        lambda p: increment(p.pipeline().pipeline()).execute(),
+    ),
+    "pipeline in a callback": (
+        ESCAPES,
+        lambda p: after_transaction(lambda: increment(p.pipeline()).execute()),
+    ),
+    "pipeline that a callback executes": (
+        ESCAPES,
+        lambda p: after_transaction(increment(p.pipeline()).execute),
+    ),
+    "json.pipeline": (ESCAPES, lambda p: increment(p.json().pipeline()).execute()),
     "allowed pipeline": (
         ESCAPES,
         allow_other_connections()(lambda p: increment(p.pipeline()).execute()),
@@ -290,14 +405,17 @@ MONGODB_SESSION: Ways = {
     "session=": (JOINS, lambda s: update_one(s, session=s)),
     "client": (JOINS, update_one),
     "client, command": (JOINS, run_command),
-    "commit_transaction": (FAILS, lambda s: (update_one(s), finish(s.commit_transaction()))),
-    "start_transaction": (FAILS, lambda s: (finish(s.start_transaction()), update_one(s))),
-    "with_transaction": (FAILS, lambda s: finish(s.with_transaction(update_one))),
-    "abort_transaction": (FAILS, lambda s: (finish(s.abort_transaction()), update_one(s))),
-    "with session": (FAILS, lambda s: within(s, update_one)),
-    "second session": (FAILS, with_second_session(lambda own: update_one(own, session=own))),
+    "commit_transaction": (ENDS_SESSION, lambda s: (update_one(s), finish(s.commit_transaction()))),
+    "start_transaction": (ENDS_SESSION, lambda s: (finish(s.start_transaction()), update_one(s))),
+    "with_transaction": (ENDS_SESSION, lambda s: finish(s.with_transaction(update_one))),
+    "abort_transaction": (ENDS_SESSION, lambda s: (finish(s.abort_transaction()), update_one(s))),
+    "with session": (ENDS_SESSION, lambda s: within(s, update_one)),
+    "second session": (
+        OTHER_SESSION,
+        with_second_session(lambda own: update_one(own, session=own)),
+    ),
     "second session, transaction": (
-        FAILS,
+        OTHER_SESSION,
         with_second_session(
             lambda own: within(
                 finish(own.start_transaction()), lambda _: update_one(own, session=own)
@@ -325,6 +443,16 @@ HANDLES = {
     "pipeline": (tuple(DEPLOYMENTS), PIPELINE),
     "client session": (MONGODB, MONGODB_SESSION),
 }
+
+
+def ways_of(handle: str, store: str) -> Ways:
+    """Return the ways of a type of argument, with those that depend on the store's driver."""
+    _, ways = HANDLES[handle]
+    if handle in ("connection", "wrapper") and store in MYSQL_FAMILY:
+        return ways | MYSQL_DRIVER
+    if handle == "connection":
+        return ways | (ASYNCPG_DRIVER if store == "asyncpg" else PSYCOPG_DRIVER)
+    return ways
 
 
 @pytest.fixture
@@ -365,8 +493,8 @@ def test_each_way_from_a_handle_has_its_documented_effect(
 ) -> None:
     xids = map(str, count())
 
-    def run(way: Way, *, refuses: bool) -> tuple[object, int]:
-        """Return the answer of a Try, and the number of its writes that were committed."""
+    def run(way: Way, *, refuses: bool) -> tuple[object, int, bool]:
+        """Return a Try's answer or error, its committed writes, and whether it has a fence row."""
 
         def handler(argument: Any) -> bytes:
             way(argument)
@@ -379,22 +507,25 @@ def test_each_way_from_a_handle_has_its_documented_effect(
             answer: object = shop.run(
                 "try", with_argument(handle, handler, is_async=store in ASYNC), xid=xid
             )
-        except Exception:
-            stored = shop.store.keys()
-            answer = "failed with a row" if (xid, "b") in stored else "failed"
-        return answer, shop.stock[2] - before
+        except Exception as error:
+            answer = f"{type(error).__name__}: {error}"
+        stored = shop.store.keys()
+        return answer, shop.stock[2] - before, (xid, "b") in stored
 
-    def effect_of(way: Way) -> object:
-        match run(way, refuses=False), run(way, refuses=True):
-            case (Ok(), 1), (Refused(), 0):
+    def effect_of(way: Way, expected: Effect | Fails) -> object:
+        results = run(way, refuses=False), run(way, refuses=True)
+        match results:
+            case (Ok(), 1, True), (Refused(), 0, _):
                 return JOINS
-            case ("failed", 0), ("failed" | Refused(), 0):
-                return FAILS
-            case (Ok(), 1), (Refused(), 1):
+            case (Ok(), 1, True), (Refused(), 1, _):
                 return ESCAPES
-            case other:
-                return other
+            case (str(error), 1, True), (_, 1, True) if re.match(ENDED.error, error):
+                return COMMITS_EARLY
+            case (str(error), 0, False), ((str(), 0, False) | (Refused(), 0, _)):
+                if isinstance(expected, Fails) and re.match(expected.error, error):
+                    return expected
+        return results
 
-    _, ways = HANDLES[handle]
-    found = {name: effect_of(way) for name, (_, way) in ways.items()}
+    ways = ways_of(handle, store)
+    found = {name: effect_of(way, expected) for name, (expected, way) in ways.items()}
     assert {name: found[name] for name, (effect, _) in ways.items() if found[name] != effect} == {}
