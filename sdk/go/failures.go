@@ -97,6 +97,8 @@ func isLockTimeout(err error) bool {
 	return errors.Is(err, errIgnoredTimeout) || hasCode(err, "55P03", "1205", "3572")
 }
 
+func isReadOnly(err error) bool { return hasCode(err, "25006", "1290", "1792", "1836") }
+
 // isMissing reports whether a routine or a table does not exist. MySQL hides that behind 1370 from
 // a user who may not execute routines.
 func isMissing(err error) bool { return hasCode(err, "42883", "42P01", "1305", "1146", "1370") }

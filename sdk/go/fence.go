@@ -126,6 +126,7 @@ type fence[Tx any] struct {
 	isBuiltIn    bool        // transactions is known to report a failed commit
 	isVerified   atomic.Bool // a call has passed checkRollback
 	lockWaits    lockWaits
+	reconnects   reconnects
 }
 
 func (p *Participant[Tx]) fence(name string) (*fence[Tx], error) {
@@ -138,9 +139,18 @@ func (p *Participant[Tx]) fence(name string) (*fence[Tx], error) {
 
 // transact runs work in a local transaction, and returns nil only if work has succeeded.
 func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) error {
-	var hasBegun, hasSucceeded bool
+	hasEndedSession, err := f.transactOnce(ctx, call, work)
+	if hasEndedSession {
+		f.drain(ctx, call)
+	}
+	return err
+}
+
+// transactOnce is transact for one connection, whose session it ends if the server is read-only.
+func (f *fence[Tx]) transactOnce(ctx context.Context, call Envelope, work Work[Tx]) (hasEndedSession bool, err error) {
+	var hasBegun, hasSucceeded, isOnReader bool
 	var failure error
-	err := f.transactions(ctx, call, func(tx Tx, conn Conn) error {
+	err = f.transactions(ctx, call, func(tx Tx, conn Conn) error {
 		hasBegun = true
 		if failure = conn.checkAutocommit(ctx); failure == nil {
 			failure = recovering(work, tx, conn)
@@ -152,25 +162,34 @@ func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) 
 			}
 		}
 		hasSucceeded = failure == nil
+		isOnReader = isReadOnly(failure) && conn.rejectsWrites(ctx)
+		if isOnReader && f.reconnects.take() {
+			conn.endSession(ctx)
+			hasEndedSession = true
+		}
 		return failure
 	})
 	switch {
 	case err == nil && hasSucceeded:
-		return nil
 	case err == nil:
-		return errSwallowed
+		err = errSwallowed
+	case isOnReader:
+		// Not %w for failure, because a refusal that this error has caused is not valid.
+		err = fmt.Errorf("%w, because its server is read-only: %v", errDatabase, failure)
 	case !hasBegun && (ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded)):
-		return fmt.Errorf("%w, or its pool has had no free connection in time (%w); give the participant "+
+		err = fmt.Errorf("%w, or its pool has had no free connection in time (%w); give the participant "+
 			"a pool of its own, because requests that wait for a handler can hold all connections "+
 			"of a shared pool", errDatabase, err)
 	case errors.Is(err, failure):
-		return errors.Unwrap(failure)
+		err = errors.Unwrap(failure)
 	case failure != nil:
 		// Not %w for failure, because a refusal is valid only after its rollback.
-		return fmt.Errorf("%w, or LocalTransactions has replaced the error of work: %w, after: %v",
+		err = fmt.Errorf("%w, or LocalTransactions has replaced the error of work: %w, after: %v",
 			errDatabase, err, failure)
+	default:
+		err = fmt.Errorf("%w, or has rejected the commit: %w", errDatabase, err)
 	}
-	return fmt.Errorf("%w, or has rejected the commit: %w", errDatabase, err)
+	return hasEndedSession, err
 }
 
 // refuse stores a refusal after the rollback of its handler, and returns the answer.

@@ -76,6 +76,7 @@ func SQLTransactions(db *sql.DB, dialect Dialect) LocalTransactions[*sql.Tx] {
 		}
 		tx, err := conn.BeginTx(ctx, nil)
 		if err != nil {
+			discard(conn) // lib/pq sends BEGIN READ WRITE, which a standby rejects
 			return err
 		}
 		defer tx.Rollback() // for runtime.Goexit

@@ -4,6 +4,7 @@ import { AUTOCOMMIT_IS_ON, AUTOCOMMIT_STATE } from "./autocommit.js";
 import { RESTORE_IN_ORM, ROLLBACK_IN_ORM, SUSPEND_IN_ORM } from "./autocommit.js";
 import type { Envelope } from "./call.js";
 import { storable, UNICODE_ON_MYSQL, UNICODE_ON_POSTGRESQL, withReason } from "./character-sets.js";
+import { endSession, RECONNECT_BURST, Reconnects, WRITE_PROBE } from "./former-primary.js";
 import { guard, writesNothingAtCommit } from "./guards.js";
 import { Loan, type OnError } from "./loan.js";
 import type { Done, LocalTransactions, Work } from "./local-transactions.js";
@@ -14,6 +15,17 @@ import { asNewSender, lendRunner, queryRunnerOf } from "./typeorm.js";
 export class DatabaseUnavailable extends Error {
   constructor(cause: unknown, message = "the database is unavailable, or has rejected the commit") {
     super(message, { cause });
+  }
+}
+
+/** The session of a failed transaction accepts no writes. */
+class ReadOnly extends DatabaseUnavailable {
+  /** @param hasEndedSession false if the rate limit has kept the session */
+  constructor(
+    cause: unknown,
+    readonly hasEndedSession: boolean,
+  ) {
+    super(cause, "the database server is read-only");
   }
 }
 
@@ -107,6 +119,10 @@ export function isConflict(error: unknown): boolean {
   return hasCode(error, ["40001", "40P01", "1213", "1020"]);
 }
 
+function isReadOnly(error: unknown): boolean {
+  return hasCode(error, ["25006", "1290", "1792", "1836"]);
+}
+
 function hasCode(error: unknown, wanted: string[]): boolean {
   const codes = causes(error).flatMap((cause) => [cause.originalCode, cause.code, cause.errno]);
   return codes.some((code) => wanted.includes(String(code)));
@@ -153,6 +169,7 @@ const RESTORE_LOCK_WAIT =
 export class Fence<C> {
   readonly lockWaits = new LockWaits();
   readonly #transactions: LocalTransactions<C>;
+  readonly #reconnects = new Reconnects();
   #isMySql: boolean | undefined;
   #isBeginVerified = false;
 
@@ -164,11 +181,37 @@ export class Fence<C> {
     this.#transactions = transactions;
   }
 
-  /**
-   * Runs `body` in a local transaction, and commits unless it throws. The outcome of `body` does
-   * not pass through the application's `run`, which could wrap or ignore an error.
-   */
+  /** Runs `body` in a local transaction, and commits unless it throws. */
   async transact<T>(
+    envelope: Envelope,
+    body: (session: Session<C>) => Promise<T>,
+    signal?: AbortSignal,
+  ): Promise<T> {
+    try {
+      return await this.#transactOnce(envelope, body, signal);
+    } catch (error) {
+      if (error instanceof ReadOnly && error.hasEndedSession) await this.#drain(envelope, signal);
+      throw error;
+    }
+  }
+
+  /**
+   * Ends sessions until the pool provides a writable one. Otherwise a retry would fail on each
+   * connection of the pool, and its back-off would outlast the transaction's deadline.
+   */
+  async #drain(envelope: Envelope, signal?: AbortSignal): Promise<void> {
+    for (let count = 0; count < RECONNECT_BURST; count++) {
+      try {
+        await this.#transactOnce(envelope, ({ send }) => send(WRITE_PROBE), signal);
+        return;
+      } catch (error) {
+        if (!(error instanceof ReadOnly && error.hasEndedSession)) return;
+      }
+    }
+  }
+
+  /** The outcome of `body` bypasses the application's `run`, which could wrap or ignore an error. */
+  async #transactOnce<T>(
     envelope: Envelope,
     body: (session: Session<C>) => Promise<T>,
     signal?: AbortSignal,
@@ -307,7 +350,9 @@ export class Fence<C> {
       const isProved = !this.#isMySql && lastRoutine.startsWith("trypact_ok");
       if (!isProved) await query(["RELEASE SAVEPOINT trypact_work"]);
     } catch (error) {
-      throw await this.#rollBack(query, error, isSuspended);
+      const failure = await this.#rollBack(query, error, isSuspended);
+      if (isReadOnly(error)) await this.#leaveFormerPrimary(transaction, query, error);
+      throw failure;
     }
     if (isSuspended) {
       await query([RESTORE_IN_ORM]).catch((cause) => {
@@ -315,6 +360,15 @@ export class Fence<C> {
       });
     }
     return result;
+  }
+
+  /** Ends the session and throws if it accepts no writes. A handler's error can have another origin. */
+  async #leaveFormerPrimary(transaction: C, query: Query, error: unknown): Promise<void> {
+    const send = (statement: string) => query([statement]);
+    if (!(await send(WRITE_PROBE).then(() => false, isReadOnly))) return;
+    const mayReconnect = this.#reconnects.take();
+    if (mayReconnect) await endSession(transaction, this.#isMySql === true, send);
+    throw new ReadOnly(error, mayReconnect);
   }
 
   /** Undoes the work that has failed with `error`, and returns the error to report. */

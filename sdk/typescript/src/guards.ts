@@ -180,11 +180,11 @@ function isPrisma(value: unknown): boolean {
   return hasMethod(value, "$queryRaw");
 }
 
-function isDrizzle(value: unknown): boolean {
+export function isDrizzle(value: unknown): boolean {
   return value instanceof Object && DRIZZLE_CLASS in value.constructor;
 }
 
-function isKysely(value: unknown): boolean {
+export function isKysely(value: unknown): boolean {
   return hasMethod(value, "selectFrom");
 }
 

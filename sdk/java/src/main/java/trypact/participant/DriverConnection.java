@@ -7,7 +7,7 @@ import java.sql.SQLException;
 import java.sql.Statement;
 
 /**
- * The driver's connection behind that of a pool, with which another thread can end the session.
+ * The driver's connection behind that of a pool, with which any thread can end the session.
  *
  * <p>A server does not notice a closed socket while it runs a statement, and keeps the locks. JDBC
  * cancels only through the statement's object, which a data layer hides. So this class uses the
@@ -30,6 +30,11 @@ final class DriverConnection implements AutoCloseable {
     Class<?> type = isMySql ? MYSQL : wraps(pooled, POSTGRESQL) ? POSTGRESQL : Connection.class;
     connection = (Connection) pooled.unwrap(type);
     canceller = isMySql ? connection.createStatement() : null;
+  }
+
+  /** Closes a connection that runs no statement, without a rollback. */
+  void disconnect() throws SQLException {
+    connection.abort(Runnable::run);
   }
 
   /**

@@ -19,6 +19,7 @@ final class Fence {
 
   final LocalTransactions transactions;
   final LockWaits lockWaits = new LockWaits();
+  private final FormerPrimary formerPrimary = new FormerPrimary();
   // This library's own LocalTransactions pass exceptions on, and report each failed commit.
   final boolean isBuiltIn;
   // Whether a call has passed checkRollback.
@@ -32,6 +33,34 @@ final class Fence {
 
   /** Runs the work in a local transaction, and returns only if the work has succeeded. */
   <T> T transact(Envelope call, LocalTransactions.Work<T> work) throws Exception {
+    try {
+      return transactOnce(call, work);
+    } catch (FormerPrimary.ReadOnly error) {
+      if (error.isClosed) {
+        drain(call);
+      }
+      throw error;
+    }
+  }
+
+  /**
+   * Closes connections until the pool provides a writable one. Otherwise a retry would fail on each
+   * connection of the pool, and its back-off would outlast the transaction's deadline.
+   */
+  private void drain(Envelope call) {
+    for (int count = 0; count < FormerPrimary.RECONNECT_BURST; count++) {
+      try {
+        transactOnce(call, FormerPrimary::probe);
+        return;
+      } catch (Exception error) {
+        if (!(error instanceof FormerPrimary.ReadOnly readOnly && readOnly.isClosed)) {
+          return;
+        }
+      }
+    }
+  }
+
+  private <T> T transactOnce(Envelope call, LocalTransactions.Work<T> work) throws Exception {
     var success = new AtomicReference<Success<T>>();
     transactions.run(
         call,
@@ -45,6 +74,7 @@ final class Fence {
             success.set(new Success<>(work.run(db)));
           } catch (Throwable error) {
             Routines.restoreLockWait(db, error);
+            formerPrimary.leaveAfter(error, db);
             throw error;
           }
           return success.get();

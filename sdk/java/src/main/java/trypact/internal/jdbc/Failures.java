@@ -70,6 +70,12 @@ public final class Failures {
     return causes(error).anyMatch(Routines.Outdated.class::isInstance);
   }
 
+  /** Whether a read-only server or transaction has rejected a write. */
+  public static boolean isReadOnly(Throwable error) {
+    return causes(error)
+        .anyMatch(c -> hasState(c, "25006") || hasNumber(c, Set.of(1290, 1792, 1836)));
+  }
+
   /** Whether a lock timeout has caused an error. */
   public static boolean isLockTimeout(Throwable error) {
     return causes(error).anyMatch(c -> hasState(c, "55P03") || hasNumber(c, Set.of(1205, 3572)));
