@@ -16,8 +16,8 @@ from trypact._participant.sql import batch
 from trypact.fence._rules import RUN_INDIVIDUALLY
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, call, on
-from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import MYSQL_FAMILY, POSTGRES, VARIANTS, open_store, server_of
+from tests.support.servers.proxy_thread import ProxyThread
 
 DRIVERS = [SHARING_SQLITE, *(name for name in (*POSTGRES, *MYSQL_FAMILY) if name not in VARIANTS)]
 DATABASES = [SHARING_SQLITE, "postgresql", "mariadb", "mysql"]

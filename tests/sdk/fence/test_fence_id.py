@@ -19,11 +19,11 @@ from trypact.errors import FenceUnavailable
 from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, fence_table
 
 from tests.sdk.fence.inventory import Inventory, call, on
-from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import POSTGRES, open_store
 from tests.support.databases import SqlAlchemyStock
 from tests.support.servers.pgbouncer import PgBouncer
 from tests.support.servers.postgres import PostgresServer
+from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import until
 
 OTHER_ID = "f" * 32

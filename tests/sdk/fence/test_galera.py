@@ -19,12 +19,12 @@ from trypact.fence import SqlAlchemyFence
 from trypact.fence._inspection import InspectQuery
 from trypact_coordinator.ports import FenceQuery
 
-from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import Shop, neighbour, open_store
 from tests.support.calls import BatchCall
 from tests.support.databases import SqlAlchemyStock
 from tests.support.routines import OK, Session, body
 from tests.support.servers.galera import GaleraCluster
+from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 pytestmark = [pytest.mark.mariadb, pytest.mark.galera]

@@ -33,13 +33,13 @@ from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.settings import Settings
 
-from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import ASYNC, DJANGO, ENGINES, open_store
 from tests.support import cli
 from tests.support.cleanup import CLOSED, clean_up
 from tests.support.databases import execute
 from tests.support.servers.process import free_address
 from tests.support.servers.proxy import Cut
+from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import SECONDS_MAX, until
 from tests.support.world import FAST, Frozen, World, freeze
 

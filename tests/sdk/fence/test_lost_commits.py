@@ -8,9 +8,9 @@ from trypact._call import Ok
 from trypact._enums import Operation
 from trypact.errors import FenceUnavailable
 
-from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import DJANGO, MYSQL_FAMILY, Shop, open_store, server_of
 from tests.support.servers.proxy import Cut
+from tests.support.servers.proxy_thread import ProxyThread
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 MYSQL = tuple(name for name in MYSQL_FAMILY if name not in DJANGO)

@@ -37,12 +37,12 @@ from trypact.fence._sql import engines
 from trypact.fence._store import Work
 from trypact.outbox import Outbox, Relay
 
-from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import server_of
 from tests.support import cli
 from tests.support.django_stock import add_database
 from tests.support.http_participant import deployed, serving
 from tests.support.servers.mongodb import ReplicaSet
+from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import SECONDS_MAX, until, wait_until
 
 # A second wait for a silent connection would last for the usual deadline of 60 s.

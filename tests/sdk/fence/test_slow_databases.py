@@ -18,9 +18,9 @@ from trypact._database.errors import is_read_only
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence
 
-from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import MYSQL_FAMILY, Shop, open_store, server_of
 from tests.support.databases import execute
+from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import last_for
 
 

@@ -15,7 +15,6 @@ from trypact.fence._rules import RUN_INDIVIDUALLY
 from trypact.fence._sql import rows
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, TWO, Inventory, Pieces, Reserve, call, on
-from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import (
     MYSQL_FAMILY,
     POSTGRES,
@@ -25,6 +24,7 @@ from tests.sdk.fence.stock import (
     server_of,
 )
 from tests.support.servers.proxy import Cut
+from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 SERVERS = [name for name in (*POSTGRES, *MYSQL_FAMILY) if name not in VARIANTS]
