@@ -39,6 +39,14 @@ if (isPostgres) {
   });
   serve("drizzle_global", shop, { raw: (_, text) => db.execute(text) });
   serveWays("drizzle", shop, DRIZZLE_WAYS);
+
+  // A mistake: this pool has no error listeners.
+  const bare = onPostgres(url);
+  const withoutListeners = new Participant({
+    run: (work) => bare.transaction(work),
+    query: (tx, ...statement) => tx.execute(sql(...statement)),
+  });
+  serve("drizzle_no_listeners", withoutListeners, { raw: (tx, text) => tx.execute(text) });
 } else {
   const stock = mysql.mysqlTable("stock", {
     sku: mysql.text(),

@@ -1,5 +1,6 @@
 import { Kysely, MysqlDialect, PostgresDialect, sql } from "kysely";
 import { createPool } from "mysql2";
+import pg from "pg";
 import { Participant } from "trypact";
 
 import { type Change, isPostgres, postgresPool, serve, serveSaves, url } from "./stock.js";
@@ -39,6 +40,17 @@ async function derive(tx: typeof db, change: Change) {
   serveWays("kysely", shop, KYSELY_WAYS);
   serveSaves("kysely", (text) => raw(db, text));
   serve("kysely_global", shop, { raw: (_, text) => raw(db, text) });
+}
+
+if (isPostgres) {
+  // A mistake: this pool has no error listeners.
+  const pool = new pg.Pool({ connectionString: url });
+  const bare = new Kysely<{ stock: Change }>({ dialect: new PostgresDialect({ pool }) });
+  const shop = new Participant({
+    run: (work) => bare.transaction().execute(work),
+    query: (tx, ...statement) => sql(...statement).execute(tx),
+  });
+  serve("kysely_no_listeners", shop, { raw });
 }
 
 const shop = new Participant({

@@ -89,6 +89,13 @@ export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<No
   });
   serveBasket(name, shop, layer);
   listeners.set(name, shop.listener);
+  listeners.set(`${name}/complete`, async (request, response) => {
+    const sku = request.url!.split("?sku=")[1]!;
+    const key = { xid: sku, branchId: "b", operation: "try" } as const;
+    const completion = shop.complete(key, null, (tx) => move(tx, { sku, free: -2, held: 2 }));
+    const [{ status }] = await Promise.allSettled([completion]);
+    response.end(String(status === "fulfilled"));
+  });
 }
 
 /** Serves NAME.basket, whose Try writes concurrently in each way that the data layer has. */

@@ -46,7 +46,7 @@ class PgBouncer:
         (self._binary,) = require("pgbouncer")
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-pgbouncer-"))
         self._folder.chmod(0o755)
-        (self._folder / "users.txt").write_text('"postgres" ""\n')
+        (self._folder / "users.txt").write_text('"postgres" ""\n"shop" ""\n')
         self._server_port, self._mode, self._pool_size = server_port, mode, pool_size
         self._process: ServerProcess
         self._process, self.port = start_on_port(self._command, _READY)

@@ -34,6 +34,8 @@ class Proxy:
         self.marker = b""
         # And only if its connection has sent these bytes since the previous marker.
         self.earlier_marker = b""
+        # The number of connections that have been forwarded.
+        self.connections = 0
         # The number of dropped requests and replies.
         self.cuts = 0
         # The number of times that a client has sent data after a reply, or for the first time.
@@ -83,6 +85,7 @@ class Proxy:
         except OSError:
             writer.transport.abort()
             return
+        self.connections += 1
         self._writers += [writer, server_writer]
         for pump, target in (
             (self._forward_requests(reader, writer, server_writer), server_writer),

@@ -35,9 +35,11 @@ import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 import recipes.Stocks.Move;
+import trypact.Operation;
 import trypact.client.Client;
 import trypact.participant.Call;
 import trypact.participant.Envelope;
+import trypact.participant.Key;
 import trypact.participant.LocalTransactions;
 import trypact.participant.Participant;
 import trypact.participant.Refuse;
@@ -303,6 +305,9 @@ public final class Shop {
   private static Call.Accepted step(Call<Line> call, Write write, int free, int held)
       throws Exception {
     Line line = call.payload();
+    if (line.then.equals("pend")) {
+      return call.pending();
+    }
     write.run(call.connection(), new Move(line.sku, free * line.n, held * line.n));
     for (String sql : line.ignored == null ? List.<String>of() : line.ignored) {
       try (var statement = call.connection().createStatement()) {
@@ -381,6 +386,32 @@ public final class Shop {
         call -> step(call, write, 0, -1),
         call -> step(call, write, 1, -1));
     mount(server, name, shop);
+    server.createContext(
+        "/" + name + "/complete",
+        exchange -> {
+          String sku = exchange.getRequestURI().getQuery().replace("sku=", "");
+          byte[] body = String.valueOf(complete(shop, sku, write)).getBytes(UTF_8);
+          exchange.sendResponseHeaders(200, body.length);
+          exchange.getResponseBody().write(body);
+          exchange.close();
+        });
+  }
+
+  /** Returns whether the pending Try of a sku has been completed. */
+  private static boolean complete(Participant shop, String sku, Write write) {
+    try {
+      shop.complete(
+          new Key(sku, "b", Operation.TRY),
+          null,
+          connection -> {
+            write.run(connection, new Move(sku, -2, 2));
+            return true;
+          });
+      return true;
+    } catch (Exception error) {
+      System.out.println("not completed: " + error);
+      return false;
+    }
   }
 
   static void mount(HttpServer server, String name, Participant shop) {
