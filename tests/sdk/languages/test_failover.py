@@ -38,7 +38,7 @@ OK = {"ok": None}
 UNAVAILABLE = {"error": "database_unavailable"}
 LAYERS = {
     "go": ["pgx", "sqlc", "gorm", "gorm-transaction", "sql"],
-    "java": ["jdbc", "template", "jpa", "mybatis", "own", "declared-isolation"],
+    "java": ["jdbc", "template", "jpa", "mybatis", "own", "serializable"],
     "typescript": [
         *("driver", "prisma", "drizzle", "typeorm", "kysely", "kysely_savepoints"),
         *("drizzle_no_listeners", "kysely_no_listeners"),

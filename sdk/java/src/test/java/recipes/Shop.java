@@ -186,6 +186,10 @@ public final class Shop {
         "declared-isolation",
         new Participant(CLIENT, transactions),
         (c, m) -> stocks.serializable(m, () -> {}));
+    serve(
+        "serializable",
+        new Participant(CLIENT, new SpringTransactions(tm, db, call -> strict)),
+        (c, m) -> stocks.serializable(m, () -> {}));
     serve("isolation", m -> stocks.serializable(m, () -> {}));
     serve("caught-isolation", m -> ignore(() -> stocks.serializable(m, () -> {})));
     serve("supports-isolation", m -> stocks.supports(() -> stocks.serializable(m, () -> {})));
