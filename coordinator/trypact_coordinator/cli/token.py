@@ -176,8 +176,9 @@ def rotate(
 def revoke(name: str, server: str, timeout: int) -> None:
     """Revoke all tokens of a service or person.
 
-    The instances that they have registered are removed, and so are their subscriptions. To keep
-    the messages of a service still in use, run `trypact token rotate NAME --overlap 0s` instead.
+    The instances that they have registered get no more calls. If these are a participant's only
+    instances, its subscriptions remain, and their messages wait for an instance with a new token.
+    `trypact participant remove` ends them.
     """
     request = access_pb2.RevokeTokenRequest(name=name)
     call_once(local_socket(server), timeout, request, f"the token of {name} was not revoked")

@@ -68,7 +68,7 @@ class Action(_message.Message):
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The topics it subscribes to; requires the kind MESSAGE and a scope `subscriber:` for each.
-        A subscription ends for new transactions when only instances without it are live.
+        A later registration without it ends a subscription, once no instance with it is live.
         """
 
     def __init__(

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from trypact._protocol.ids import uuid7
+from trypact_coordinator.audit import AuditQuery
 from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.core.events import Answer, Ok
 from trypact_coordinator.core.policy import Policy
@@ -148,6 +149,12 @@ class Site:
             with contextlib.suppress(HeldElsewhere):
                 return await coordinator.initiators.get(xid)
         return await self.coordinators[0].initiators.get(xid)
+
+    async def ended_subscriptions(self) -> list[str]:
+        """Return the details that the audit log has about them."""
+        query = AuditQuery(command="end subscription")
+        rows = await self.coordinators[0].audit.find(query, ((1 << 63) - 1, 0, 0), 100)
+        return [row.entry.detail for row in rows]
 
     async def load(self) -> None:
         """Start 20 transactions a second, with the branches of both releases."""

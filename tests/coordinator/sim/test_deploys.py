@@ -4,7 +4,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
+import structlog
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 from trypact_coordinator.core.transaction import (
     BranchSpec,
     Kind,
@@ -52,6 +54,8 @@ async def crashed_canary(site: Site) -> str:
     await site.start("new-1")
     await site.expect("old", "new")
     await site.crash("new-1")
+    # Only a later registration ends the canary's subscription.
+    await site.start("old-3")
     await asyncio.sleep(LAPSE_S)
     return "old"
 
@@ -129,11 +133,10 @@ def test_subscriptions_of_the_last_live_instances_outlast_a_restart(
     async def scenario(site: Site) -> None:
         await site.start("old-1")
         await asyncio.sleep(60)
-        await site.start("new-1")
-        await asyncio.sleep(60)
-        # The latest registration, which has ended long before the others.
+        # A later registration ends this subscription, long before the other instances stop.
         await site.start("new-2", replace(instance_of("new-2"), topics=(("canary", "on_new"),)))
         await site.crash("new-2")
+        await site.start("new-1")
         await asyncio.sleep(60)
         await first(site, "old-1")
         await asyncio.sleep(2)
@@ -173,6 +176,50 @@ def test_restart_loses_no_message_when_a_crashed_canary_has_not_lapsed(
         await asyncio.sleep(10)
 
         assert {len(site.effects[o.xid]) for o in site.orders if o.branch.topic == "old"} == {1}
+
+    run(scenario, coordinators)
+
+
+@on_one_and_three
+@pytest.mark.parametrize("end", [Site.stop, Site.crash])
+def test_messages_wait_while_the_only_new_instance_restarts_beside_an_old_one(
+    end: Callable[[Site, str], Awaitable[None]], coordinators: int
+) -> None:
+    async def scenario(site: Site) -> None:
+        await site.start("old-1")
+        await site.start("new-1")
+        await end(site, "new-1")
+        for _ in range(LAPSE_S):
+            await site.order(BranchSpec("b", Kind.MESSAGE, "", topic="new"))
+            await asyncio.sleep(2)
+        await site.start("new-2")
+        await asyncio.sleep(10)
+
+        assert [site.effects[each.xid] for each in site.orders] == [{Operation.DELIVER}] * LAPSE_S
+        assert await site.ended_subscriptions() == []
+
+    run(scenario, coordinators)
+
+
+@on_one_and_three
+@pytest.mark.parametrize("is_in_place", [False, True], ids=["new_name", "same_name"])
+def test_later_registration_ends_a_subscription_and_is_recorded(
+    is_in_place: bool, coordinators: int
+) -> None:
+    async def scenario(site: Site) -> None:
+        name = "old-1" if is_in_place else "new-1"
+        await site.start("old-1")
+        await site.stop("old-1")
+
+        structlog.configure(wrapper_class=structlog.make_filtering_bound_logger("warning"))
+        with capture_logs() as logs:
+            await site.start(name, replace(instance_of("new-1"), instance=name, endpoint=name))
+
+        assert not (await site.order(BranchSpec("b", Kind.MESSAGE, "", topic="old"))).is_accepted
+        why = f"old: the latest registration, of {name}, does not have this topic"
+        assert await site.ended_subscriptions() == [why] * coordinators
+        topics = [each["topic"] for each in logs if each["event"] == "subscription ended"]
+        assert topics == ["old"] * coordinators
 
     run(scenario, coordinators)
 

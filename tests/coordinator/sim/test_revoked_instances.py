@@ -287,7 +287,7 @@ def test_calls_in_flight_end_when_their_instance_is_replaced() -> None:
 def test_coordinator_calls_no_instance_whose_token_was_revoked_before_its_start() -> None:
     async def scenario(scene: Scene) -> None:
         token = await scene.token("old")
-        (await scene.start(THIEF, token)).crash()
+        (await scene.start(replace(THIEF, topics=()), token)).crash()
         # As after a crash that follows the revocation.
         scene.store.put(replace(token, revoked_at=1))
 
@@ -344,12 +344,46 @@ def test_messages_wait_for_a_subscriber_whose_token_was_rotated_without_overlap(
         assert scene.calls["bank"] == [Operation.DELIVER]
         assert scene.sent_keys("bank") == [{bank.key}] * 2
         assert bank.key != old_key
-        await scene.first.tokens.revoke("bank")
-        await asyncio.sleep(3)
-        with pytest.raises(UnknownTopic):
-            await scene.execute(scene.last, PAID)
 
     run(scenario)
+
+
+@pytest.mark.parametrize("successor", ["bank", "renamed"])
+def test_messages_wait_for_a_subscriber_whose_only_token_was_revoked(successor: str) -> None:
+    async def scenario(scene: Scene) -> None:
+        bank = await scene.start(BANK, await scene.token("bank"))
+        await scene.first.tokens.revoke("bank")
+        await asyncio.sleep(60)
+        await scene.restart_first()
+        bank.coordinator = scene.first
+
+        for coordinator in scene.coordinators:
+            await scene.execute(coordinator, PAID)
+        await asyncio.sleep(60)
+        assert scene.calls["bank"] == []
+        bank.token = await scene.token(successor)
+        await asyncio.sleep(9)
+
+        assert scene.calls["bank"] == [Operation.DELIVER] * 2
+        assert await scene.audit("end subscription") == []
+
+    run(scenario)
+
+
+def test_operator_ends_the_subscription_of_a_revoked_participant() -> None:
+    async def scenario(scene: Scene) -> None:
+        await scene.start(BANK, await scene.token("bank"))
+        await scene.first.tokens.revoke("bank")
+        await asyncio.sleep(3)
+
+        await scene.first.registration.remove_participant("bank")
+        await asyncio.sleep(3)
+
+        with pytest.raises(UnknownTopic):
+            await scene.execute(scene.first, PAID)
+        assert await scene.audit("end subscription") == ["paid: it was removed"]
+
+    run(scenario, coordinators=1)
 
 
 def test_messages_wait_for_a_subscriber_whose_token_has_expired() -> None:
@@ -371,8 +405,8 @@ def test_messages_wait_for_a_subscriber_whose_token_has_expired() -> None:
 def test_subscription_of_a_dead_instance_stays_ended_when_all_tokens_expire() -> None:
     async def scenario(scene: Scene) -> None:
         token = await scene.token("bank", lifetime_ms=40_000)
-        await scene.start(BANK, token)
         (await scene.start(THIEF, token)).crash()
+        await scene.start(BANK, token)
         await asyncio.sleep(90)
 
         assert scene.last.registry.overview()[0].topics == BANK.topics
@@ -394,6 +428,11 @@ def test_subscription_ends_with_the_scope_of_its_last_token() -> None:
         with pytest.raises(UnknownTopic):
             await scene.execute(scene.last, PAID)
         await scene.execute(scene.last, PAY)
+        await scene.restart_first()
+        await asyncio.sleep(3)
+        # One entry from each coordinator, and none from the restart.
+        ends = await scene.audit("end subscription")
+        assert ends == ["paid: the token of 'old' has lost the scope for this topic"] * 2
 
     run(scenario)
 

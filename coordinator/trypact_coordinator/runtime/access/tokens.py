@@ -125,6 +125,11 @@ class Tokens:
             return UNRESTRICTED
         return rights_of(token.name, token.scopes) if self.is_valid(token) else NO_RIGHTS
 
+    def granted_to(self, instance: Instance) -> Rights:
+        """Return the rights of an instance's credential, even if that is revoked or has expired."""
+        token = self._by_id.get(instance.credential.token_id)
+        return rights_of(token.name, token.scopes) if token else UNRESTRICTED
+
     def successors(self, instance: Instance) -> list[Token]:
         """Return the tokens with which an instance is expected to register again.
 

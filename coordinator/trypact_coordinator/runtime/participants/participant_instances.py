@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from trypact_coordinator.core.scopes import NO_RIGHTS, PARTICIPANT, Rights, rights_of
+from trypact_coordinator.core.scopes import PARTICIPANT, Rights, rights_of
 from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.ports import Clock, Credential, Endpoint, Heartbeat, Instance
 from trypact_coordinator.runtime.access.tokens import Tokens
@@ -30,7 +30,8 @@ class ParticipantInstances:
     """The instances of one participant, and the actions and topics that it serves.
 
     The participant serves the union of what its live instances serve, because releases run side by
-    side during a deploy. `_current` extends this rule to outages.
+    side during a deploy. `_current` extends this rule to outages. The subscriptions of the latest
+    registration count even if its instance has stopped, because a missed message is lost for good.
 
     Args:
         heartbeat_timeout_us: the time without a heartbeat after which an instance has lapsed.
@@ -106,19 +107,22 @@ class ParticipantInstances:
     def removable(self) -> list[str]:
         """Return the names of the revoked instances that are no longer needed.
 
-        The last instances remain while they are expected to register with a new token. Otherwise
-        their subscriptions would end, and the messages of this time would never be delivered.
+        The last instances remain while they are expected to register with a new token, or while a
+        subscription depends on them. Otherwise the messages of this time would never be delivered.
         """
         if len(self.revoked) < len(self.instances):
             return sorted(self.revoked)
-        return [name for name, each in self.instances.items() if self._rights(each) is NO_RIGHTS]
+        subscribers = (self._latest(), *(self.instances[name] for name in self.current))
+        return [
+            name
+            for name, each in self.instances.items()
+            if not (self._is_awaited(each) or (each in subscribers and self._topics_of(each)))
+        ]
 
-    def _rights(self, instance: Instance) -> Rights:
-        """Return an instance's rights; if it is revoked, those with which it can register again."""
-        if instance.instance not in self.revoked:
-            return self._tokens.rights_of(instance)
-        later = (rights_of(each.name, each.scopes) for each in self._tokens.successors(instance))
-        return next((rights for rights in later if _may_register(rights, instance)), NO_RIGHTS)
+    def _is_awaited(self, instance: Instance) -> bool:
+        """Return whether a revoked instance has a later token with which it can register again."""
+        later = self._tokens.successors(instance)
+        return any(_may_register(rights_of(each.name, each.scopes), instance) for each in later)
 
     def has_address(self, address: str) -> bool:
         """Return whether an instance that is not revoked has an address."""
@@ -289,12 +293,16 @@ class ParticipantInstances:
         self.topics = {}
         for name in self.current:
             each = self.instances[name]
-            rights, own_timeouts = self._rights(each), dict(each.call_timeouts_ms)
+            own_timeouts = dict(each.call_timeouts_ms)
             for verb, kinds in each.actions:
                 kinds_of[verb] = tuple(dict.fromkeys(kinds_of.get(verb, ()) + kinds))
                 timeouts.setdefault(verb, set()).add(own_timeouts.get(verb, 0))
             # A participant receives a message once, even if a release has renamed its handler.
-            self.topics |= {topic: by for topic, by in each.topics if rights.may_subscribe(topic)}
+            self.topics |= self._topics_of(each)
+        if latest := self._latest():
+            for topic, verb in self._topics_of(latest).items():
+                if self.topics.setdefault(topic, verb) == verb:
+                    kinds_of[verb] = tuple(dict.fromkeys((*kinds_of.get(verb, ()), Kind.MESSAGE)))
         self.kinds_of = kinds_of
         # The longest, because a call has its timeout before its instance is chosen.
         self.call_timeouts_ms = {
@@ -302,6 +310,24 @@ class ParticipantInstances:
             for verb, all_ms in timeouts.items()
             if any(all_ms)
         }
+
+    def _topics_of(self, instance: Instance) -> dict[str, str]:
+        """Return an instance's subscriptions, except those whose scope an operator has removed."""
+        rights = self._tokens.granted_to(instance)
+        return {topic: verb for topic, verb in instance.topics if rights.may_subscribe(topic)}
+
+    def _latest(self) -> Instance | None:
+        """Return the latest registration. A revoked one, maybe a thief's, is the last resort."""
+        rows = self.valid() or list(self.instances.values())
+        return max(reversed(rows), key=lambda each: each.registered_at, default=None)
+
+    def why_unsubscribed(self, topic: str) -> str:
+        """Return why the participant no longer has a subscription, for operators."""
+        latest = self._latest()
+        assert latest is not None
+        if topic in dict(latest.topics):
+            return f"the token of {latest.credential.name!r} has lost the scope for this topic"
+        return f"the latest registration, of {latest.instance}, does not have this topic"
 
     def _current(self) -> list[str]:
         """Return the names of the instances that define the participant, the preferred one last.

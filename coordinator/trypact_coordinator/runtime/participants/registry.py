@@ -8,7 +8,7 @@ journal exchange both; see `Registry.exchange`.
 
 An instance belongs to the credential that registered it, and so does its call key. Each coordinator
 compares its instances with the current tokens: an instance whose credential has lost its right is
-*revoked*, gets no calls, and is then removed from the journal.
+*revoked*, gets no calls, and is removed from the journal once no subscription depends on it.
 
 The endpoint of an instance is a gRPC target or a URL. A participant may also have one *fixed URL*,
 which a command registers, for example that of a gateway. It counts as an instance that sends no
@@ -98,7 +98,7 @@ class Registry:
         on_reconnect: called with a participant's name when an instance registers, at the first
             heartbeat of an instance over HTTP, and when heartbeats arrive again after a timeout.
         request_exchange: called after a late heartbeat, so that other coordinators do not reject
-            requests for the instance.
+            requests for the instance, and when subscriptions may have changed, to record that.
         tokens: decide which instances are revoked.
         on_removed: called with a participant's name when instances are revoked or removed.
         default_timeout_ms: of the calls of an action without a timeout of its own.
@@ -318,7 +318,10 @@ class Registry:
         """Apply a registration that was saved; return a warning, or ""."""
         known = self._participants.get(instance.participant)
         served_before = dict(known.kinds_of) if known else {}
+        topics_before = set(known.topics) if known else set()
         self._put(instance, registers=True)
+        if self._participants[instance.participant].topics.keys() != topics_before:
+            self._request_exchange()
         # A live instance does not register again, so this process has just started.
         self._on_reconnect(instance.participant)
         warnings = (
@@ -503,6 +506,8 @@ class Registry:
                 row = replace(row, draining=True)
                 await self._objects.save(row)
                 self._put(row, registers=False)
+                if row.topics:
+                    self._request_exchange()
 
     def apply_tokens(self) -> None:
         """Revoke the instances whose credential has lost its right; this needs no journal.
@@ -623,6 +628,12 @@ class Registry:
         Raises InvalidArgument or UnknownTopic.
         """
         return fan_out(branches, self._subscribers, field)
+
+    async def subscriptions(self) -> set[tuple[str, str]]:
+        """Return the participant and the topic of each subscription."""
+        # During `remove`, a participant is missing although its removal may still fail.
+        async with self._changing:
+            return {(name, t) for name, each in self._participants.items() for t in each.topics}
 
     def _subscribers(self, topic: str) -> list[str]:
         """Return the actions that receive a topic's messages, by participant.

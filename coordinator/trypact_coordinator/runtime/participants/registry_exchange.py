@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 import structlog
@@ -22,6 +22,7 @@ from trypact_coordinator.ports import Instance, Journal
 from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.participants.registry import Registry
+from trypact_coordinator.runtime.participants.subscription_log import SubscriptionLog
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 log = structlog.get_logger(__name__)
@@ -71,6 +72,7 @@ class RegistryExchange:
         self._tokens = tokens
         self._clock = clock
         self._on_exchanged = on_exchanged
+        self._subscription_log = SubscriptionLog(registry, journal.audit, clock)
         self.interval_s = (
             min(settings.heartbeat_interval_ms, settings.registry_exchange_interval_ms) / 1000
         )
@@ -81,6 +83,14 @@ class RegistryExchange:
         self._requested = asyncio.Event()
         # Its result is the error of the next exchange, if it has one.
         self._next: asyncio.Future[CoordinatorError | None] = asyncio.Future()
+
+    async def load(self) -> Sequence[Instance]:
+        """Load the registrations and the tokens at startup; return the registrations."""
+        instances = await self._registry.load()
+        await self._tokens.load()
+        self._registry.apply_tokens()
+        await self._subscription_log.record_ends()
+        return instances
 
     def request(self) -> None:
         """Start an exchange soon."""
@@ -156,6 +166,7 @@ class RegistryExchange:
         # Only now, because older tokens and heartbeats would make valid instances seem to be gone.
         await self._registry.remove_revoked(self._audit_revoked)
         await self._registry.save_lapses()
+        await self._subscription_log.record_ends()
         self._on_exchanged()
 
     async def _audit_revoked(self, instance: Instance) -> None:
