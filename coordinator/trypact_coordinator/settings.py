@@ -311,8 +311,8 @@ class Settings:
     any_fence: bool = _setting(
         _flag,
         False,
-        "Call participants even if their fence id has changed, as `trypact dev` does. Only for "
-        "test systems whose databases are deleted often.",
+        "Accept a participant's new fence id once no live instance has the old one, as `trypact "
+        "dev` does. Only for test systems whose databases are deleted often.",
     )
     heartbeat_interval_ms: int = _setting(
         _duration,

@@ -112,8 +112,10 @@ class Coordinator:
         )
         self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
         self.registry = self._create_registry(policy, settings)
-        self.fence_ids = FenceIds(transport, journal.objects, self.registry, clock)
-        self._transport = transport = transport if settings.any_fence else self.fence_ids
+        self.fence_ids = FenceIds(
+            transport, journal.objects, self.registry, clock, accepts_new=settings.any_fence
+        )
+        self._transport = transport = transport if settings.ignores_fence_ids else self.fence_ids
         self._url_probe = self._create_url_probe(settings)
         self.first_responses = FirstResponses(transport, self.registry, settings)
         self.audit = AuditLog(journal.audit, clock, settings.audit_retention_ms, machine_time)
@@ -253,6 +255,7 @@ class Coordinator:
         )
 
     def _create_initiators(self) -> Initiators:
+        settings = self._settings
         return Initiators(
             self._journal,
             self._driver,
@@ -260,7 +263,8 @@ class Coordinator:
             self._admission,
             self.registry,
             self.registry_exchange,
-            None if self._settings.any_fence else self.fence_ids,
+            # A local commit runs before any call could make the coordinator accept its new fence.
+            None if settings.any_fence or settings.ignores_fence_ids else self.fence_ids,
             self.tokens,
             self.clock,
             self.policy,
@@ -395,7 +399,7 @@ class Coordinator:
     def _on_exchanged(self) -> None:
         self._url_probe.check(self.registry.urls(), self._dispatcher.traffic())
         self.first_responses.check()
-        if not self._settings.any_fence:
+        if not self._settings.ignores_fence_ids:
             self.fence_ids.learn()
 
     def _on_tokens_changed(self) -> None:

@@ -23,8 +23,10 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
     inspect_in_doubt_every_ms: int = 2_000
     # The pause between two rounds of fence cleanup, and the longest round. 0 in simulations.
     clean_fences_every_ms: int = 10_000
-    # Whether the ids of fences are not checked.
+    # Whether a new fence replaces the known one when no live instance has that any more.
     any_fence: bool = False
+    # Whether the ids of fences are not checked at all, as in the testing kit.
+    ignores_fence_ids: bool = False
     # The minimum age of the rows that cleanup deletes.
     fence_retention_ms: int = 24 * 3600 * 1000
     # How long a closed transaction is kept.

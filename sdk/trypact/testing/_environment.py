@@ -94,7 +94,7 @@ SETTINGS = RuntimeSettings(
     retention_ms=_FOREVER_MS,
     reconcile_every_ms=_FOREVER_MS,
     clean_fences_every_ms=0,
-    any_fence=True,
+    ignores_fence_ids=True,
     heartbeat_timeout_ms=_FOREVER_MS,
     # No other coordinator uses the journal. Each heartbeat would delay tests that advance by days.
     lease_ms=_FOREVER_MS,

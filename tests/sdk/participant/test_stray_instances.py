@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import sqlalchemy as sa
 import trypact
+from structlog.testing import capture_logs
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact_coordinator.ports import KnownFence
 
@@ -78,6 +79,38 @@ async def test_stray_instance_gets_no_call_when_it_registers_before_any_traffic(
     assert (len(healthy.credits), stray.credits) == (6, [])
     assert "the instance stray at " in ping.out
     assert f"not {healthy.fence.identity()}, as supplied by the instance healthy at " in ping.out
+
+
+async def test_dev_coordinator_accepts_a_new_fence_only_when_the_old_one_is_unused(
+    banks: Banks, tmp_path: Path
+) -> None:
+    first, second = banks
+
+    async def pay(site: Deployment) -> None:
+        await asyncio.gather(*(site.client.execute("pay", CREDIT) for _ in range(6)))
+
+    def has_logged(event: str) -> bool:
+        return any(each["event"] == event for each in logs)
+
+    async with deployed(tmp_path, any_fence="true", heartbeat_timeout_ms="60s") as site:
+        with capture_logs() as logs:
+            async with contextlib.AsyncExitStack() as first_runs:
+                await first_runs.enter_async_context(first.registered(site))
+                await learned(site)
+                async with second.registered(site):
+                    await until(lambda: has_logged("an instance has another fence"))
+                    await pay(site)
+                    assert (len(first.credits), second.credits) == (6, [])
+                    assert not has_logged("a participant has a new fence")
+
+                    await first_runs.aclose()
+
+                    # Before any call, because a request with a used key causes none.
+                    await until(lambda: has_logged("a participant has a new fence"))
+                    await pay(site)
+
+    assert (len(first.credits), len(second.credits)) == (6, 6)
+    assert any("keys and xids stay used" in each.get("note", "") for each in logs)
 
 
 async def test_url_supplies_its_fence_when_it_is_served_after_its_registration(

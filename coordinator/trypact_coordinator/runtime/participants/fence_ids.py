@@ -38,6 +38,22 @@ _NOT_COMPARED = Unknown(
 _LEARN_TIMEOUT_MS, _LEARN_DELAY_S_MAX = 5_000, 10.0
 # The endpoints that have received a call, in order.
 _Tried = tuple[Endpoint, ...]
+# Nothing listens at the address, or another process does.
+_IS_GONE = (Failure.UNREACHABLE, Failure.NAME_NOT_RESOLVED, Failure.CALL_KEY_REJECTED)
+_IN_USE = (
+    "it gets no calls while a live instance has the other database. Stop that instance, or run a "
+    "coordinator of your own for each database"
+)
+_KEYS_STAY_USED = (
+    "its database is new, but earlier idempotency keys and xids stay used: a request with one of "
+    "them is reported as confirmed, and writes no rows. To start afresh, stop the coordinator and "
+    "delete its journal (by default trypact-dev.db*), or start it with `--journal memory:`"
+)
+
+
+def _probe(participant: str, database: str) -> FenceQuery:
+    """Return an Inspect that finds no row, and so only compares the id of a fence."""
+    return FenceQuery(participant, (("identify", "identify"),), database=database)
 
 
 class FenceIds:
@@ -48,11 +64,20 @@ class FenceIds:
         objects: has the known fences of all coordinators.
         registry: has the instances of a participant.
         clock: the journal's time.
+        accepts_new: whether a new fence replaces the known one once no live instance has that.
+            Developers reset their databases, but two of them must not get each other's calls.
     """
 
     def __init__(
-        self, transport: Transport, objects: ObjectStore, registry: Registry, clock: Clock
+        self,
+        transport: Transport,
+        objects: ObjectStore,
+        registry: Registry,
+        clock: Clock,
+        *,
+        accepts_new: bool = False,
     ) -> None:
+        self._accepts_new = accepts_new
         self._transport = transport
         self._objects = objects
         self._registry = registry
@@ -130,20 +155,27 @@ class FenceIds:
             task.cancel()
 
     async def _learn(self, participant: str, endpoints: _Tried) -> None:
-        """Read the ids from the oldest instance that answers. A URL may be served much later."""
+        """Read the ids from the oldest instance that answers. A URL may be served much later.
+
+        If a new fence can replace the known one, every instance is read. A request with a used key
+        causes no call, so its developer would otherwise see no warning.
+        """
         delay_s = 0.25
         while endpoints:
+            has_answer = False
             for endpoint in endpoints:
-                if await self._identify(participant, endpoint):
-                    return
+                has_answer |= await self._identify(participant, endpoint)
+                if has_answer and not self._accepts_new:
+                    break
+            if has_answer:
+                return
             await asyncio.sleep(delay_s := min(2 * delay_s, _LEARN_DELAY_S_MAX))
 
     async def _identify(self, participant: str, endpoint: Endpoint, database: str = "") -> bool:
         """Inspect the unknown fences of an instance; return whether it has answered for each."""
-        if fence_of(participant, database) in self._known:
+        if fence_of(participant, database) in self._known and not self._accepts_new:
             return True
-        query = FenceQuery(participant, (("identify", "identify"),), database=database)
-        page = await self.call_fence(query, endpoint, _LEARN_TIMEOUT_MS)
+        page = await self.call_fence(_probe(participant, database), endpoint, _LEARN_TIMEOUT_MS)
         if isinstance(page, Unknown):
             return bool(page.fence_id) or page.failure is Failure.NO_HANDLER
         names = () if database else page.databases or ()
@@ -178,11 +210,15 @@ class FenceIds:
                     await self._load(participant)
                 if name not in self._known:
                     # A router that falls back to its default would write to another tenant.
-                    twin = self._database_with(participant, found) if database else None
+                    if database and not self._accepts_new:
+                        twin = self._database_with(participant, found)
                     if twin is None:
                         first = KnownFence(name, found, source=instance)
                         await self._objects.compare_and_set(None, first)
                         await self._load(name)
+                is_new = self._accepts_new and self.id_of(name) != found
+                if is_new and not await self._is_in_use(participant, database, endpoint):
+                    await self._replace(KnownFence(name, found, instance, self._clock.now()))
         except JournalError:
             return _NOT_COMPARED
         if self.id_of(name) == found:
@@ -192,16 +228,38 @@ class FenceIds:
         how = f"which is that of {twin.key}" if twin else f"and not {self.id_of(name)}"
         if known := twin or self._known.get(name):
             how += f", as supplied by {known.source}"
-        error = (
-            f"{instance} of {name} has the fence {found}, {how}; connect the wrong instance to the "
-            f"right database, and if {found} is {'renamed' if twin else 'the right fence'}, run "
+        remedy = (
+            f"connect the wrong instance to the right database, and if {found} is "
+            f"{'renamed' if twin else 'the right fence'}, run "
             f"`trypact participant accept-fence {name} {found} --reason TEXT`"
         )
+        error = f"{instance} of {name} has the fence {found}, {how}; "
+        error += _IN_USE if self._accepts_new else remedy
         error += "; a copy needs an id of its own, see docs/how-to/multi-tenancy.md" if twin else ""
         if self._logged.get(name) != found:
             self._logged[name] = found
             log.error("an instance has another fence", endpoint=endpoint.address, error=error)
         return Unknown(error, Failure.PARTICIPANT_ERROR, fence_id=found)
+
+    async def _is_in_use(self, participant: str, database: str, new: Endpoint) -> bool:
+        """Return whether another live instance has the known fence, or may have it."""
+        known_id = self.id_of(fence_of(participant, database))
+        query = replace(_probe(participant, database), fence_id=known_id)
+        for endpoint in self._registry.live_endpoints(participant):
+            if endpoint.address == new.address:
+                continue
+            answer = await self._transport.call_fence(query, endpoint, _LEARN_TIMEOUT_MS)
+            if not isinstance(answer, Unknown):
+                return True
+            # An instance that was killed counts as live until its heartbeats are overdue.
+            if not answer.fence_id and answer.failure not in _IS_GONE:
+                return True
+        return False
+
+    async def _replace(self, new: KnownFence) -> None:
+        await self._objects.save(new)
+        self._known[new.key] = new
+        log.warning("a participant has a new fence", participant=new.key, note=_KEYS_STAY_USED)
 
     async def _load(self, prefix: str = "") -> None:
         loaded = {each.key: each for each in await self._objects.all(KnownFence, prefix)}

@@ -112,7 +112,7 @@ class ParticipantInstances:
         """
         if len(self.revoked) < len(self.instances):
             return sorted(self.revoked)
-        subscribers = (self._latest(), *(self.instances[name] for name in self.current))
+        subscribers = (self.latest(), *(self.instances[name] for name in self.current))
         return [
             name
             for name, each in self.instances.items()
@@ -299,7 +299,7 @@ class ParticipantInstances:
                 timeouts.setdefault(verb, set()).add(own_timeouts.get(verb, 0))
             # A participant receives a message once, even if a release has renamed its handler.
             self.topics |= self._topics_of(each)
-        if latest := self._latest():
+        if latest := self.latest():
             for topic, verb in self._topics_of(latest).items():
                 if self.topics.setdefault(topic, verb) == verb:
                     kinds_of[verb] = tuple(dict.fromkeys((*kinds_of.get(verb, ()), Kind.MESSAGE)))
@@ -316,18 +316,10 @@ class ParticipantInstances:
         rights = self._tokens.granted_to(instance)
         return {topic: verb for topic, verb in instance.topics if rights.may_subscribe(topic)}
 
-    def _latest(self) -> Instance | None:
+    def latest(self) -> Instance | None:
         """Return the latest registration. A revoked one, maybe a thief's, is the last resort."""
         rows = self.valid() or list(self.instances.values())
         return max(reversed(rows), key=lambda each: each.registered_at, default=None)
-
-    def why_unsubscribed(self, topic: str) -> str:
-        """Return why the participant no longer has a subscription, for operators."""
-        latest = self._latest()
-        assert latest is not None
-        if topic in dict(latest.topics):
-            return f"the token of {latest.credential.name!r} has lost the scope for this topic"
-        return f"the latest registration, of {latest.instance}, does not have this topic"
 
     def _current(self) -> list[str]:
         """Return the names of the instances that define the participant, the preferred one last.

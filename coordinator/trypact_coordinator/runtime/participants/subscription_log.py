@@ -3,7 +3,7 @@
 import structlog
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.ports import AuditStorage, Clock
+from trypact_coordinator.ports import AuditStorage, Clock, Instance
 from trypact_coordinator.runtime.participants.registry import Registry
 
 log = structlog.get_logger(__name__)
@@ -29,7 +29,7 @@ class SubscriptionLog:
         self._known |= current
         for name, topic in sorted(self._known - current):
             participant = self._registry.participants().get(name)
-            why = participant.why_unsubscribed(topic) if participant else "it was removed"
+            why = _why_ended(topic, participant.latest() if participant else None)
             await self._audit.write(
                 AuditEntry(
                     at=self._clock.now(),
@@ -42,3 +42,11 @@ class SubscriptionLog:
             )
             log.warning("subscription ended", participant=name, topic=topic, why=why)
             self._known.remove((name, topic))
+
+
+def _why_ended(topic: str, latest: Instance | None) -> str:
+    if latest is None:
+        return "it was removed"
+    if topic in dict(latest.topics):
+        return f"the token of {latest.credential.name!r} has lost the scope for this topic"
+    return f"the latest registration, of {latest.instance}, does not have this topic"
