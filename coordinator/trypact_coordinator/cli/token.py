@@ -178,7 +178,7 @@ def revoke(name: str, server: str, timeout: int) -> None:
 
     The instances that they have registered get no more calls. If these are a participant's only
     instances, its subscriptions remain, and their messages wait for an instance with a new token.
-    `trypact participant remove` ends them.
+    `trypact participant remove --force` ends them.
     """
     request = access_pb2.RevokeTokenRequest(name=name)
     call_once(local_socket(server), timeout, request, f"the token of {name} was not revoked")

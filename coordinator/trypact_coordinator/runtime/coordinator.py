@@ -255,7 +255,6 @@ class Coordinator:
         )
 
     def _create_initiators(self) -> Initiators:
-        settings = self._settings
         return Initiators(
             self._journal,
             self._driver,
@@ -263,8 +262,7 @@ class Coordinator:
             self._admission,
             self.registry,
             self.registry_exchange,
-            # A local commit runs before any call could make the coordinator accept its new fence.
-            None if settings.any_fence or settings.ignores_fence_ids else self.fence_ids,
+            None if self._settings.ignores_fence_ids else self.fence_ids,
             self.tokens,
             self.clock,
             self.policy,

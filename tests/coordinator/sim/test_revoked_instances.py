@@ -370,6 +370,44 @@ def test_messages_wait_for_a_subscriber_whose_only_token_was_revoked(successor: 
     run(scenario)
 
 
+@pytest.mark.parametrize("ending", [revocation, expiry, rotation, loss_of_scope])
+def test_instance_that_stopped_long_ago_does_not_end_the_subscription_of_a_revoked_one(
+    ending: Callable[[Scene], Awaitable[Ending]],
+) -> None:
+    async def scenario(scene: Scene) -> None:
+        ancient = replace(BANK, instance="ancient", topics=())
+        (await scene.start(ancient, await scene.token("bank"))).crash()
+        await asyncio.sleep(60)
+        token, end = await ending(scene)
+        await scene.start(BANK, token)
+
+        await end()
+        await asyncio.sleep(60)
+        await scene.restart_first()
+        await asyncio.sleep(3)
+
+        assert [each.registry.overview()[0].topics for each in scene.coordinators] == [
+            BANK.topics
+        ] * 2
+
+    run(scenario)
+
+
+def test_ended_subscription_does_not_return_when_later_instances_are_removed() -> None:
+    async def scenario(scene: Scene) -> None:
+        token = await scene.token("bank")
+        await scene.start(BANK, token)
+        (await scene.start(THIEF, token)).crash()
+        (await scene.start(replace(BANK, instance="later"), token)).crash()
+        await asyncio.sleep(60)
+
+        await scene.first.registry.remove_instance("bank", "later")
+
+        assert scene.first.registry.overview()[0].topics == BANK.topics
+
+    run(scenario)
+
+
 def test_operator_ends_the_subscription_of_a_revoked_participant() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.start(BANK, await scene.token("bank"))

@@ -25,14 +25,14 @@ CREDIT = [trypact.saga("bank.credit")]
 class InstanceWithOwnFile:
     """An instance with an SQLite file of its own, which may be the database of a tenant."""
 
-    def __init__(self, file: Path, has_tenants: bool) -> None:
+    def __init__(self, file: Path, has_tenants: bool, participant: str = "bank") -> None:
         self.name, self.credits = file.stem, []
         self.fence = SqlAlchemyFence(sqlite_engine(file, poolclass=sa.NullPool))
         self.fence.create_tables()
         self.participant = (
-            trypact.Participant("bank", fence={"a": self.fence}, database=lambda call: "a")
+            trypact.Participant(participant, fence={"a": self.fence}, database=lambda call: "a")
             if has_tenants
-            else trypact.Participant("bank", fence=self.fence)
+            else trypact.Participant(participant, fence=self.fence)
         )
         self.participant.saga("credit")(
             SimpleNamespace(
@@ -111,6 +111,43 @@ async def test_dev_coordinator_accepts_a_new_fence_only_when_the_old_one_is_unus
 
     assert (len(first.credits), len(second.credits)) == (6, 6)
     assert any("keys and xids stay used" in each.get("note", "") for each in logs)
+
+
+async def test_dev_coordinator_stores_no_order_in_the_database_of_a_second_developer(
+    tmp_path: Path,
+) -> None:
+    bank = InstanceWithOwnFile(tmp_path / "bank.db", has_tenants=False)
+    ann, bob = (InstanceWithOwnFile(tmp_path / f"{n}.db", False, "orders") for n in ("ann", "bob"))
+    stored: list[str] = []
+
+    async def order(developer: InstanceWithOwnFile) -> None:
+        await clients[developer].execute(
+            "pay", CREDIT, store=lambda *_: stored.append(developer.name)
+        )
+
+    with capture_logs() as logs:
+        async with (
+            deployed(tmp_path, any_fence="true") as site,
+            contextlib.AsyncExitStack() as stack,
+        ):
+            clients = {
+                each: await stack.enter_async_context(
+                    trypact.Client(site.server.address, participant=each.participant)
+                )
+                for each in (ann, bob)
+            }
+            for each in (bank, ann):
+                await stack.enter_async_context(each.registered(site))
+            await until(lambda: site.server.coordinator._journal.objects.all(KnownFence, "orders"))
+            await order(ann)
+            await stack.enter_async_context(bob.registered(site))
+            await until(lambda: any(e["event"] == "an instance has another fence" for e in logs))
+
+            with pytest.raises(trypact.TrypactError, match="has the fence"):
+                await order(bob)
+            await order(ann)
+
+    assert stored == ["ann", "ann"]
 
 
 async def test_url_supplies_its_fence_when_it_is_served_after_its_registration(

@@ -143,7 +143,7 @@ class Initiators:
         branch = tx.local_commit if tx.pivot_sent else None
         if branch is None or self._fence_ids is None:
             return ""
-        return self._fence_ids.id_of(fence_of(branch.spec.participant, branch.database))
+        return self._fence_ids.required_id(fence_of(branch.spec.participant, branch.database))
 
     async def report_local_commit(
         self,

@@ -83,8 +83,8 @@ class FenceIds:
         self._registry = registry
         self._clock = clock
         self._known: dict[str, KnownFence] = {}
-        # The last wrong id that was logged, by the name of the fence.
-        self._logged: dict[str, str] = {}
+        # The last id that was rejected and logged, by the name of the fence.
+        self._rejected: dict[str, str] = {}
         self._turn = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
         # By a participant and its endpoints. A finished task stays, so that it is not repeated.
@@ -182,11 +182,21 @@ class FenceIds:
         return all([await self._identify(participant, endpoint, name) for name in names if name])
 
     async def has_id(self, name: str, fence_id: str) -> bool:
-        """Return whether the known fence with a name has this id. Raises JournalError."""
+        """Return whether a local commit may have used a fence with this id. Raises JournalError."""
+        if not self.required_id(name):
+            return True
         if self.id_of(name) != fence_id:
             async with self._turn:
                 await self._load(name)
         return name in self._known and self.id_of(name) == fence_id
+
+    def required_id(self, name: str) -> str:
+        """Return the id that the fence of a local commit must have; "" if any fence may be used.
+
+        A local commit runs before any call can show that its fence is new. So if new fences are
+        accepted, it is only checked after an instance has been rejected for its fence.
+        """
+        return "" if self._accepts_new and name not in self._rejected else self.id_of(name)
 
     def id_of(self, name: str) -> str:
         """Return the id that the fence with a name must have, or UNKNOWN_FENCE."""
@@ -236,8 +246,8 @@ class FenceIds:
         error = f"{instance} of {name} has the fence {found}, {how}; "
         error += _IN_USE if self._accepts_new else remedy
         error += "; a copy needs an id of its own, see docs/how-to/multi-tenancy.md" if twin else ""
-        if self._logged.get(name) != found:
-            self._logged[name] = found
+        if self._rejected.get(name) != found:
+            self._rejected[name] = found
             log.error("an instance has another fence", endpoint=endpoint.address, error=error)
         return Unknown(error, Failure.PARTICIPANT_ERROR, fence_id=found)
 
@@ -259,6 +269,7 @@ class FenceIds:
     async def _replace(self, new: KnownFence) -> None:
         await self._objects.save(new)
         self._known[new.key] = new
+        self._rejected.pop(new.key, None)
         log.warning("a participant has a new fence", participant=new.key, note=_KEYS_STAY_USED)
 
     async def _load(self, prefix: str = "") -> None:

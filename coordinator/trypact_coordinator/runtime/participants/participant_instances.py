@@ -110,14 +110,38 @@ class ParticipantInstances:
         The last instances remain while they are expected to register with a new token, or while a
         subscription depends on them. Otherwise the messages of this time would never be delivered.
         """
-        if len(self.revoked) < len(self.instances):
+        if not self.revoked or self._recent_valid():
             return sorted(self.revoked)
         subscribers = (self.latest(), *(self.instances[name] for name in self.current))
         return [
             name
             for name, each in self.instances.items()
-            if not (self._is_awaited(each) or (each in subscribers and self._topics_of(each)))
+            if name in self.revoked
+            and not (self._is_awaited(each) or (each in subscribers and self._topics_of(each)))
         ]
+
+    def superseded(self) -> list[str]:
+        """Return the names of the stopped instances that have a subscription which has ended.
+
+        If such an instance stayed, the removal of later instances would revive its subscription.
+        Another instance must have evidently outlived it, and no other token can displace it.
+        """
+        latest = self.latest()
+        return [
+            name
+            for name, each in self.instances.items()
+            if latest
+            and name not in self.current
+            and each.credential.name == latest.credential.name
+            and not self._topics_of(each).keys() <= self.topics.keys()
+            and self.has_lapsed(each, max(other.renewed_at for other in self.instances.values()))
+        ]
+
+    def _recent_valid(self) -> list[Instance]:
+        """Return the valid instances, unless they had all stopped before the revoked ones did."""
+        valid = self.valid()
+        last_seen_at = max((self.instances[name].renewed_at for name in self.revoked), default=0)
+        return valid if any(not self.has_lapsed(each, last_seen_at) for each in valid) else []
 
     def _is_awaited(self, instance: Instance) -> bool:
         """Return whether a revoked instance has a later token with which it can register again."""
@@ -318,7 +342,7 @@ class ParticipantInstances:
 
     def latest(self) -> Instance | None:
         """Return the latest registration. A revoked one, maybe a thief's, is the last resort."""
-        rows = self.valid() or list(self.instances.values())
+        rows = self._recent_valid() or list(self.instances.values())
         return max(reversed(rows), key=lambda each: each.registered_at, default=None)
 
     def _current(self) -> list[str]:
@@ -328,7 +352,7 @@ class ParticipantInstances:
         together lapse or deregister in any order, and if only the last of them counted, the
         subscriptions of the others would miss all messages of the outage.
         """
-        now, valid = self._clock.now(), self.valid()
+        now, valid = self._clock.now(), self._recent_valid()
         working = {
             each.instance
             for each in valid

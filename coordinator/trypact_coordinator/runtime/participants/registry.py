@@ -536,6 +536,16 @@ class Registry:
                         self._remove(name, [row.instance])
                         await audit(row)
 
+    async def remove_superseded(self) -> None:
+        """Remove the lapsed instances whose subscription has ended. A live one registers again."""
+        for name in [name for name, each in self._participants.items() if each.superseded()]:
+            async with self._changing:
+                stored = await self._refresh(name)
+                known = self._participants.get(name)
+                for row in [stored[each] for each in known.superseded()] if known else ():
+                    if await self._objects.compare_and_set(row, None):
+                        self._remove(name, [row.instance])
+
     async def save_lapses(self) -> None:
         """Save which instances have lapsed, so that they get no calls after a restart either."""
         for name, known in list(self._participants.items()):

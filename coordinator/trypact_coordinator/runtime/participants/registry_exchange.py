@@ -167,6 +167,7 @@ class RegistryExchange:
         await self._registry.remove_revoked(self._audit_revoked)
         await self._registry.save_lapses()
         await self._subscription_log.record_ends()
+        await self._registry.remove_superseded()
         self._on_exchanged()
 
     async def _audit_revoked(self, instance: Instance) -> None:
