@@ -459,6 +459,17 @@ class Alert(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return self.cause
 
 
+class OutageAlert(Alert, frozen=True, gc=False, omit_defaults=True):
+    """The state of the notifications about an unavailable participant.
+
+    It is stored apart from the other alerts, because release 0.7 would report it as resolved.
+    """
+
+    # When a coordinator last found the participant unavailable. The others may not notice that,
+    # because a fixed URL is down only for a coordinator whose calls have failed.
+    found_at: int = 0
+
+
 class Installation(msgspec.Struct, frozen=True, gc=False):
     """The identity of a journal, with its backups and copies. A journal has at most one."""
 

@@ -185,8 +185,8 @@ class Settings:
     alert_url: str = _setting(
         _url,
         "",
-        "Webhook URL, such as Slack's, that is notified of the causes of stuck transactions. "
-        "A user and a password in the URL are sent as Basic authentication.",
+        "Webhook URL, such as Slack's, that is notified of stuck transactions and unavailable "
+        "participants. A user and a password in the URL are sent as Basic authentication.",
         secret=True,
     )
     alert_secret_file: str = _setting(

@@ -13,6 +13,17 @@ groups:
             Its transactions wait until it runs, or until another coordinator of the journal has
             taken them over. Restarting it is safe.
 
+      - alert: TrypactMissing
+        # A target that has left service discovery, such as a deleted pod, has no series `up`.
+        expr: absent(up{job="trypact"})
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Prometheus finds no coordinator."
+          description: >-
+            Start a coordinator. If one is running, repair service discovery for the job `trypact`,
+            because no other alert about the coordinators can fire.
+
       - alert: TrypactNotReady
         expr: trypact_coordinator_ready == 0
         for: 1m
@@ -61,6 +72,22 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the initiators' requests are rejected."
           description: "`trypact cluster` shows the reasons, and the command for their remedy."
+
+      - alert: TrypactParticipantUnavailable
+        # The rejections are a gauge, because a rate would miss the first value of a series. Their
+        # range bridges a restart of the coordinator that has counted them.
+        expr: >-
+          min by (job, participant) (trypact_participant_available) == 0
+          and max by (job, participant)
+          (max_over_time(trypact_participant_outage_rejections[1h])) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Requests are rejected because {{ $labels.participant }} is unavailable."
+          description: >-
+            Start an instance, and check it with `trypact participant ping
+            {{ $labels.participant }}`. If it is retired, run `trypact participant remove
+            {{ $labels.participant }}`.
 
       - alert: TrypactTransactionsFailing
         expr: rate(trypact_transactions_failed_total[4m]) > 0

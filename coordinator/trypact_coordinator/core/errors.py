@@ -127,8 +127,9 @@ class ParticipantUnavailable(CallerError):
     status = "UNAVAILABLE"
     reason = "PARTICIPANT_UNAVAILABLE"
 
-    def __init__(self, message: str = "", *, wait_ms: int = 0) -> None:
+    def __init__(self, message: str = "", *, participant: str = "", wait_ms: int = 0) -> None:
         super().__init__(message)
+        self.participant = participant
         # How long admission may delay this rejection, because an instance may still be starting.
         self.wait_ms = wait_ms
 

@@ -14,6 +14,7 @@ from trypact_coordinator.ports import (
     Instance,
     KnownFence,
     ObjectT,
+    OutageAlert,
     StoredObject,
     Token,
     TrafficInterval,
@@ -28,6 +29,7 @@ _KINDS: dict[type, str] = {
     TrafficInterval: "traffic",
     CleanupProgress: "cleanup",
     KnownFence: "fence",
+    OutageAlert: "outage",
 }
 _LAST_CHARACTER = "\U0010ffff"
 

@@ -1,19 +1,32 @@
-"""Notifications about causes of stuck transactions, received by an HTTP server."""
+"""Notifications about stuck transactions and outages, received by an HTTP server."""
 
 import asyncio
 import base64
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 import pytest
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 from trypact.v1 import admin_pb2, initiator_pb2, transaction_pb2
-from trypact_coordinator.ports import Alert
+from trypact_coordinator.core.transaction import Kind
+from trypact_coordinator.ports import HTTP_INSTANCE, Alert, Instance, OutageAlert
 from trypact_coordinator.server.monitoring import alerts as module
 from trypact_coordinator.server.monitoring.alerts import Alerts
+from trypact_coordinator.server.monitoring.metrics import Metrics
 from trypact_coordinator.server.monitoring.webhook import Webhook
 
 from tests.support.console import execute_until_stuck
-from tests.support.harness import Harness, branch, run_harness
+from tests.support.harness import (
+    MESSAGE,
+    SETTINGS,
+    Harness,
+    branch,
+    refused,
+    registration,
+    run_harness,
+)
+from tests.support.metrics_client import Scrape
+from tests.support.repository import ROOT
 from tests.support.scripted_participant import errs, refuses
 from tests.support.servers.webhook import WebhookReceiver, webhook_receiver
 from tests.support.waiting import last_for
@@ -293,3 +306,156 @@ async def test_resolved_cause_without_a_notification_is_forgotten(
 
     assert receiver.take_all() == []
     assert await harness.coordinator._journal.objects.all(Alert) == []
+
+
+# ---------------------------------------------------------------- unavailable participants
+
+
+async def crash(harness: Harness) -> None:
+    """Let the only instance of `inventory` lapse."""
+    registry = harness.coordinator.registry
+    renewed_at = harness.coordinator.clock.now() - SETTINGS.heartbeat_timeout_ms * 1_000
+    async with registry._changing:
+        (row,) = registry.participants()["inventory"].instances.values()
+        lapsed = replace(row, renewed_at=renewed_at)
+        await harness.coordinator._journal.objects.save(lapsed)
+        registry._put(lapsed, registers=False)
+
+
+async def stop(harness: Harness) -> None:
+    await harness.coordinator.registry.deregister("inventory", "inventory-1")
+    await crash(harness)
+
+
+async def register_unreachable_address(harness: Harness) -> None:
+    await harness.registry.Register(registration("127.0.0.1:1"))
+    registry = harness.coordinator.registry
+    ((instance, _),) = registry.awaiting_response().values()
+    registry.set_uncallable(instance, True)
+
+
+async def lose_fixed_url(harness: Harness) -> None:
+    await crash(harness)
+    registry, actions = harness.coordinator.registry, (("reserve", (Kind.TCC,)),)
+    await registry.register_url(
+        Instance("inventory", HTTP_INSTANCE, "http://127.0.0.1:1", actions, 0)
+    )
+    registry.set_url_down("inventory", True)
+
+
+async def reject_request(harness: Harness) -> None:
+    with refused("UNAVAILABLE", "PARTICIPANT_UNAVAILABLE"):
+        await harness.execute(branch(), xid="rejected")
+
+
+async def reject_further_branch(harness: Harness) -> None:
+    await harness.begin("open")
+    with refused("UNAVAILABLE", "PARTICIPANT_UNAVAILABLE"):
+        await harness.try_(branch(), xid="open")
+
+
+async def gauges(harness: Harness) -> list[dict[tuple[str, ...], float]]:
+    """Return the series of the availability and of the rejections."""
+    metrics = Metrics(harness.coordinator)
+    page, _ = await metrics.scrape("")
+    await metrics.close()
+    names = ("participant_available", "participant_outage_rejections")
+    return [Scrape(page.decode()).series(name) for name in names]
+
+
+async def events_after(
+    delay_us: int, clock: SetClock, receiver: WebhookReceiver, *several: Alerts
+) -> list[str]:
+    clock.us += delay_us
+    for alerts in several:
+        await alerts.check()
+    return [each.json["event"] for each in receiver.take_all()]
+
+
+Step = Callable[[Harness], Awaitable[None]]
+
+
+@pytest.mark.parametrize("reject", [reject_request, reject_further_branch])
+@pytest.mark.parametrize("outage", [crash, stop, register_unreachable_address, lose_fixed_url])
+async def test_metrics_and_webhook_report_a_participant_after_one_rejection(
+    harness: Harness, clock: SetClock, receiver: WebhookReceiver, outage: Step, reject: Step
+) -> None:
+    alerts = new_alerts(harness, clock, receiver)
+    await outage(harness)
+    await reject(harness)
+    (view,) = harness.coordinator.registry.overview()
+    clock.us = view.rejections.first_at
+
+    assert await gauges(harness) == [{("inventory",): 0}, {("inventory",): 1}]
+    assert await events_after(MINUTE - 1, clock, receiver, alerts) == []
+    clock.us += 1
+    await alerts.check()
+    (sent,) = receiver.take_all()
+    assert (sent.json["event"], sent.json["participant"]) == ("begun", "inventory")
+    assert sent.json["text"].startswith("Requests are rejected because inventory is unavailable")
+
+    await harness.register(harness.participant.endpoint)
+
+    assert await gauges(harness) == [{("inventory",): 1}, {("inventory",): 0}]
+    assert await events_after(MINUTE, clock, receiver, alerts) == ["resolved"]
+    assert await harness.coordinator._journal.objects.all(OutageAlert) == []
+
+
+async def test_retired_participant_is_not_reported_when_it_causes_no_rejection(
+    harness: Harness, clock: SetClock, receiver: WebhookReceiver
+) -> None:
+    await harness.execute(branch(), xid="earlier")
+    await stop(harness)
+
+    await harness.execute(branch(), xid="earlier")
+    await harness.execute(branch(kind=MESSAGE), xid="message", wait_until=DECIDED)
+    with refused("FAILED_PRECONDITION", "UNKNOWN_PARTICIPANT"):
+        await harness.execute(branch(action="ghost.reserve"), xid="unknown")
+
+    assert await gauges(harness) == [{("inventory",): 0}, {("inventory",): 0}]
+    clock.us = harness.coordinator.clock.now()
+    assert await events_after(MINUTE, clock, receiver, new_alerts(harness, clock, receiver)) == []
+
+
+async def test_outage_is_notified_once_and_not_resolved_by_a_coordinator_that_misses_it(
+    harness: Harness, clock: SetClock, receiver: WebhookReceiver
+) -> None:
+    await lose_fixed_url(harness)
+    await reject_request(harness)
+    clock.us = harness.coordinator.clock.now() + MINUTE
+    storage = harness.coordinator._journal.objects
+    async with run_harness() as other:
+        unaware = Alerts(storage, other.coordinator, clock, Webhook(receiver.url, SECRET), "")
+        several = [*(new_alerts(harness, clock, receiver) for _ in range(2)), unaware]
+
+        events = [await events_after(MINUTE // 2, clock, receiver, *several) for _ in range(5)]
+
+    assert events == [["begun"], [], [], [], []]
+
+
+async def test_outage_lasts_after_a_restart_until_its_participant_is_removed(
+    harness: Harness, clock: SetClock, receiver: WebhookReceiver
+) -> None:
+    await crash(harness)
+    await reject_request(harness)
+    clock.us = harness.coordinator.clock.now()
+    first = new_alerts(harness, clock, receiver)
+    assert await events_after(MINUTE, clock, receiver, first) == ["begun"]
+    storage = harness.coordinator._journal.objects
+    # Release 0.7 would resolve them.
+    assert await storage.all(Alert) == []
+
+    async with run_harness() as restarted:
+        await crash(restarted)
+        alerts = Alerts(storage, restarted.coordinator, clock, Webhook(receiver.url, SECRET), "")
+        assert await events_after(HOUR, clock, receiver, alerts) == []
+        assert await events_after(3 * HOUR, clock, receiver, alerts) == ["lasting"]
+        await restarted.coordinator.registry.remove_instance("inventory", "inventory-1")
+        assert await events_after(MINUTE, clock, receiver, alerts) == ["resolved"]
+
+
+def test_prometheus_alert_for_an_outage_has_the_same_age() -> None:
+    rules = (ROOT / "deploy/prometheus/alerts.yml").read_text()
+    rule = rules.partition("alert: TrypactParticipantUnavailable\n")[2].partition("alert:")[0]
+
+    assert f"for: {module.OUTAGE_AGE_US // MINUTE}m\n" in rule

@@ -19,6 +19,9 @@ pytestmark = pytest.mark.reads_repository
 # Series -> values in promtool's notation, ten seconds apart. None: the series is missing.
 Series = dict[str, str | None]
 
+AVAILABLE = "trypact_participant_available{participant=inventory}"
+REJECTIONS = "trypact_participant_outage_rejections{participant=inventory}"
+
 HEALTHY: Series = {
     "up": "1+0x90",
     # A failover of the journal.
@@ -51,6 +54,12 @@ HEALTHY: Series = {
     "trypact_transactions_rejected_total{reason=UNKNOWN_ACTION}": "0+1x90",
     "trypact_journal_commit_seconds_bucket{le=0.005}": "0+30x90",
     "trypact_journal_commit_seconds_bucket{le=+Inf}": "0+30x90",
+    # A restart of 40 s, with rejections.
+    AVAILABLE: "1+0x9 0+0x3 1+0x76",
+    REJECTIONS: "0+0x9 1+1x3 0+0x76",
+    # Retired, and no longer used.
+    "trypact_participant_available{participant=coupon}": "1 0+0x89",
+    "trypact_participant_outage_rejections{participant=coupon}": "0+0x90",
     # A fault of less than a minute.
     "trypact_participant_unresponsive{participant=inventory}": "0 0 1 1 0+0x86",
 }
@@ -60,6 +69,14 @@ FAULTS: dict[str, tuple[Series, str]] = {
     "TrypactDown": (
         {**dict.fromkeys(HEALTHY), "up": "0+0x90"},
         "The coordinator at c:7080 is down.",
+    ),
+    "TrypactMissing": (
+        dict.fromkeys(("up", "trypact_stuck_transactions"), "1 1 stale"),
+        "Prometheus finds no coordinator.",
+    ),
+    "TrypactParticipantUnavailable": (
+        {AVAILABLE: "1 0+0x89", REJECTIONS: "0 0 1+0x88"},
+        "Requests are rejected because inventory is unavailable.",
     ),
     "TrypactNotReady": (
         {"trypact_coordinator_ready": "1 0+0x89"},
@@ -158,6 +175,7 @@ FAULTS: dict[str, tuple[Series, str]] = {
 }
 INSTANCE = {"instance": "c:7080"}
 ALERT_LABELS = {
+    "TrypactParticipantUnavailable": {"participant": "inventory"},
     "TrypactParticipantStuck": {"participant": "inventory"},
     "TrypactTransactionsFailing": {"participant": "inventory"},
     "TrypactFenceDiffers": {"participant": "inventory"},
@@ -171,9 +189,9 @@ ALERT_LABELS = {
 def series_with_labels(name: str) -> str:
     """Return a series in promtool's notation, with the labels of every scrape."""
     family, _, labels = name.removesuffix("}").partition("{")
-    pairs = [pair.partition("=") for pair in labels.split(",") if pair]
-    pairs += [("job", "=", "trypact"), ("instance", "=", "c:7080")]
-    labelled = ",".join(f'{key}="{value}"' for key, _, value in pairs)
+    own = dict(pair.split("=") for pair in labels.split(",") if pair)
+    pairs = {"job": "trypact", **INSTANCE, **own}
+    labelled = ",".join(f'{key}="{value}"' for key, value in pairs.items())
     return f"{family}{{{labelled}}}"
 
 
@@ -183,7 +201,7 @@ def expected_alert(name: str, summary: str) -> dict[str, Any]:
         "{{ $labels.participant }}", "inventory"
     )
     # Alerts about the whole journal have no instance.
-    instance = {} if "by (job)" in rule["expr"] or "by (job, p" in rule["expr"] else INSTANCE
+    instance = {} if re.search(r"absent\(|by \(job(?!, instance)", rule["expr"]) else INSTANCE
     return {
         "exp_labels": {
             "job": "trypact",
@@ -274,6 +292,49 @@ def test_rejections_are_reported_when_no_transaction_starts(tmp_path: Path) -> N
     fires = {"TrypactRequestsRejected": "100% of the initiators' requests are rejected."}
 
     assert run_promtool_test(tmp_path, changes, fires, seconds=(240,)) == ""
+
+
+def at_second_coordinator(name: str) -> str:
+    return name.replace("}", ",instance=d:7080}")
+
+
+OUTAGES: dict[str, Series] = {
+    "the first sample has the rejection": {AVAILABLE: "_x30 0+0x59", REJECTIONS: "_x30 1+0x59"},
+    "the coordinator restarts": {
+        AVAILABLE: "0+0x20 stale _x5 0+0x63",
+        REJECTIONS: "1+0x20 stale _x5 0+0x63",
+    },
+    "its pod is replaced": {
+        AVAILABLE: "0+0x20 stale",
+        REJECTIONS: "1+0x20 stale",
+        at_second_coordinator(AVAILABLE): "_x25 0+0x65",
+        at_second_coordinator(REJECTIONS): "_x25 0+0x65",
+    },
+    "only one coordinator has called a fixed URL": {
+        AVAILABLE: "0+0x90",
+        REJECTIONS: "1+0x90",
+        at_second_coordinator(AVAILABLE): "1+0x90",
+        at_second_coordinator(REJECTIONS): "0+0x90",
+    },
+}
+
+
+@pytest.mark.parametrize("case", OUTAGES)
+@pytest.mark.promtool
+def test_single_rejection_of_an_unavailable_participant_pages(tmp_path: Path, case: str) -> None:
+    name = "TrypactParticipantUnavailable"
+
+    assert run_promtool_test(tmp_path, OUTAGES[case], {name: FAULTS[name][1]}, (400, 900)) == ""
+
+
+@pytest.mark.parametrize("end", ["1+0x59", "stale"], ids=["back", "removed"])
+@pytest.mark.promtool
+def test_alert_for_an_unavailable_participant_ends_with_its_outage(
+    tmp_path: Path, end: str
+) -> None:
+    changes: Series = {AVAILABLE: f"0+0x30 {end}", REJECTIONS: "1+0x30 stale"}
+
+    assert run_promtool_test(tmp_path, changes, {}, seconds=(310, 600)) == ""
 
 
 @pytest.mark.promtool

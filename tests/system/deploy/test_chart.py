@@ -9,6 +9,7 @@ from ruamel.yaml import YAML
 
 from tests.support.repository import ROOT
 from tests.support.servers.programs import require
+from tests.system.deploy.prometheus import ALERTS
 
 pytestmark = pytest.mark.helm
 
@@ -79,6 +80,17 @@ def test_chart_creates_the_service_account_of_the_migration_before_its_job() -> 
     assert names == ["trypact", "trypact-migrate"]
     assert lasting["annotations"] == {"role": "journal"}
     assert temporary["annotations"] == hook | {"role": "journal", "helm.sh/hook-weight": "-1"}
+
+
+def test_chart_installs_the_alert_rules_for_the_job_of_its_service() -> None:
+    objects = rendered(
+        "--set=prometheus.namespace=monitoring,prometheus.tokenSecret=viewer",
+        f"--set-file=prometheus.rules={ALERTS}",
+    )
+    job_label = objects["ServiceMonitor/trypact"]["spec"]["jobLabel"]
+
+    assert objects["PrometheusRule/trypact"]["spec"] == YAML(typ="safe").load(ALERTS)
+    assert objects["Service/trypact"]["metadata"]["labels"][job_label] == "trypact"
 
 
 def test_manifest_has_the_image_of_this_version() -> None:

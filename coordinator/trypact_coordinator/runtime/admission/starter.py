@@ -250,6 +250,7 @@ class Starter:
                 asyncio.get_running_loop().call_later(_RESUBMIT_AFTER_S, self._resubmit)
             self._awaiting_response.append(request)
         else:
+            self._registry.on_rejected(error)
             request.reply(error)
 
     def _may_wait(self, request: StartRequest, wait_ms: int) -> bool:

@@ -19,6 +19,7 @@ from trypact_coordinator.core.errors import (
     InvalidArgument,
     LimitExceeded,
     ParticipantMissing,
+    ParticipantUnavailable,
     UnknownBranch,
     UnknownTransaction,
 )
@@ -229,7 +230,7 @@ class Initiators:
         if is_new or not rights.owns(tx):
             rights.require_branches((branch,))
         if is_new:
-            await self._registry_exchange.check_registered(lambda: self._registry.check((branch,)))
+            await self._require_participant(branch)
             self._admission.check_participants(tx.spec, (branch,), tx)
         new = await self._new_deliveries(xid, deliveries, rights)
         await self._driver.initiator_request(
@@ -246,6 +247,13 @@ class Initiators:
         elif tx.decision is Decision.CANCEL and not registered.tried:
             raise already_cancelled(tx)
         return TryReply(registered, "" if spec is None else tx.spec.secret)
+
+    async def _require_participant(self, branch: BranchSpec) -> None:
+        try:
+            await self._registry_exchange.check_registered(lambda: self._registry.check((branch,)))
+        except ParticipantUnavailable as error:
+            self._registry.on_rejected(error)
+            raise
 
     async def end_call(
         self, xid: str, ended: CallEnded, rights: Rights = UNRESTRICTED, secret: str = ""

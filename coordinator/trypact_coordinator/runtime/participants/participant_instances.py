@@ -26,6 +26,13 @@ class CleanupReport(NamedTuple):
     lag_ms: int = 0
 
 
+class Rejections(NamedTuple):
+    """The requests that this coordinator has rejected since a participant was last available."""
+
+    requests: int = 0
+    first_at: int = 0
+
+
 class ParticipantInstances:
     """The instances of one participant, and the actions and topics that it serves.
 
@@ -70,6 +77,7 @@ class ParticipantInstances:
         self.heartbeats: dict[str, Heartbeat] = {}
         # The result of the coordinators' fence cleanup.
         self.cleanup_report = CleanupReport()
+        self.rejections = Rejections()
         # The instances that have sent heartbeats to this coordinator. Their last ones to another
         # coordinator may be lost with it, so the first one here is exchanged at once.
         self.reporting: set[str] = set()
@@ -88,6 +96,16 @@ class ParticipantInstances:
         """Return whether an instance is in service, so that it is preferred for calls."""
         is_down = self.is_url_down and instance.is_fixed_url
         return not (instance.draining or is_down) and self._may_be_called(instance, now)
+
+    def is_available(self, now: int) -> bool:
+        """Return whether an instance is live, and has responded to a coordinator."""
+        return any(self.is_live(i, now) and not i.is_unverified for i in self.instances.values())
+
+    def on_rejected(self, now: int) -> None:
+        """Count a request that was rejected during an outage of this participant."""
+        if not self.is_available(now):
+            requests, first_at = self.rejections
+            self.rejections = Rejections(requests + 1, first_at or now)
 
     def expected(self, now: int) -> list[Instance]:
         """Return the instances that should respond: the live ones, and a fixed URL in any case."""
@@ -300,6 +318,8 @@ class ParticipantInstances:
         is_renewal = old is not None and replace(old, renewed_at=instance.renewed_at) == instance
         if registers or not is_renewal or self._current() != self.current:
             self.update()
+        if self.rejections.requests and self.is_available(self._clock.now()):
+            self.rejections = Rejections()
 
     def update(self) -> None:
         """Update what depends on all instances, on their tokens and on the time."""

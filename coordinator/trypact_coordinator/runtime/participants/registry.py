@@ -705,7 +705,17 @@ class Registry:
             why = f"the URL of {spec.participant!r} has not responded for {timeout_ms} ms"
         else:
             why = f"no instance of {spec.participant!r} has sent a heartbeat for {timeout_ms} ms"
-        return ParticipantUnavailable(f"branch {spec.id!r}: {why}", wait_ms=wait_ms)
+        return ParticipantUnavailable(
+            f"branch {spec.id!r}: {why}", participant=spec.participant, wait_ms=wait_ms
+        )
+
+    def on_rejected(self, error: CoordinatorError) -> None:
+        """Count a rejected request if an unavailable participant has caused the error.
+
+        `check` cannot count it, because a request may be checked again, or join its transaction.
+        """
+        if isinstance(error, ParticipantUnavailable) and error.participant in self._participants:
+            self._participants[error.participant].on_rejected(self._clock.now())
 
     def _unknown(self, spec: BranchSpec) -> CoordinatorError:
         name, _, verb = spec.action.partition(".")

@@ -7,6 +7,7 @@ from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.participants.participant_instances import (
     CleanupReport,
     ParticipantInstances,
+    Rejections,
 )
 
 
@@ -29,6 +30,9 @@ class ParticipantView(msgspec.Struct, frozen=True):
     cleanup_lag_ms: int = 0
     # The names of the instances whose credential has lost its right.
     revoked: frozenset[str] = frozenset()
+    # Whether a live instance has responded to a coordinator.
+    is_available: bool = True
+    rejections: Rejections = Rejections()
 
 
 def view_of(name: str, participant: ParticipantInstances, now: int) -> ParticipantView:
@@ -53,4 +57,6 @@ def view_of(name: str, participant: ParticipantInstances, now: int) -> Participa
         orphaned=cleanup.orphaned,
         revoked=frozenset(participant.revoked),
         cleanup_lag_ms=cleanup.lag_ms,
+        is_available=participant.is_available(now),
+        rejections=participant.rejections,
     )

@@ -1,9 +1,10 @@
-"""Notifies a webhook about the causes of stuck transactions.
+"""Notifies a webhook about unavailable participants and the causes of stuck transactions.
 
 A cause has one notification when it needs an operator, one every four hours while it lasts, and one
 when it is resolved, however many transactions it blocks. The journal has the state of each cause,
 so a restart repeats none. If several coordinators share the journal, each notification is sent by
-the one whose compare-and-set on that state succeeds.
+the one whose compare-and-set on that state succeeds. An unavailable participant is such a cause
+too, once it has caused a rejection.
 """
 
 import asyncio
@@ -19,9 +20,10 @@ from trypact.v1 import admin_pb2
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.message_fields import micros
-from trypact_coordinator.ports import Alert, Clock, ObjectStore
+from trypact_coordinator.ports import Alert, Clock, ObjectStore, OutageAlert
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.jobs import Stage
+from trypact_coordinator.runtime.participants.view import ParticipantView
 from trypact_coordinator.server.explain.causes import (
     cause_headline,
     cause_needs_operator,
@@ -38,6 +40,11 @@ SEND_INTERVAL_US = 60 * SECOND
 # A transaction that an operator retries is not stuck for a moment, so a cause is resolved only
 # after this time.
 RESOLVED_AFTER_US = 60 * SECOND
+# A restart of a participant can cause rejections too. The alert TrypactParticipantUnavailable in
+# deploy/prometheus/alerts.yml waits equally long.
+OUTAGE_AGE_US = 60 * SECOND
+# While an outage lasts, its `found_at` is renewed at this interval.
+OUTAGE_RENEWAL_US = RESOLVED_AFTER_US // 4
 # After a crash during a notification, it is repeated after this time. The webhook's timeout is
 # shorter.
 CLAIM_US = 15 * SECOND
@@ -53,7 +60,7 @@ log = structlog.get_logger(__name__)
 
 
 class Alerts:
-    """Compares the stuck transactions with the notifications sent.
+    """Compares the participants and the stuck transactions with the notifications sent.
 
     Args:
         storage: the state of the notifications.
@@ -99,8 +106,49 @@ class Alerts:
     async def check(self) -> None:
         """Send the next notification, if one is due."""
         now = self._clock.now()
-        if now < self._next_at:
-            return
+        unavailable = {
+            f"unavailable:{view.name}": view
+            for view in self._coordinator.registry.overview()
+            if not view.is_available
+        }
+        # Even between notifications, because another coordinator would resolve these alerts.
+        outages = {
+            alert.cause: await self._renewed(alert, now) if alert.cause in unavailable else alert
+            for alert in await self._storage.all(OutageAlert)
+        }
+        if now >= self._next_at and not await self._check_outages(unavailable, outages, now):
+            await self._check_causes(now)
+
+    async def _renewed(self, alert: OutageAlert, now: int) -> OutageAlert:
+        # A change during a notification would make its sender repeat it.
+        if now < max(alert.claimed_until, alert.found_at + OUTAGE_RENEWAL_US):
+            return alert
+        renewed = replace(alert, found_at=now)
+        return renewed if await self._storage.compare_and_set(alert, renewed) else alert
+
+    async def _check_outages(
+        self,
+        unavailable: Mapping[str, ParticipantView],
+        alerts: Mapping[str, OutageAlert],
+        now: int,
+    ) -> bool:
+        """Send the next notification about an outage; return whether one was due."""
+        for key, view in unavailable.items():
+            alert, (requests, first_at) = alerts.get(key), view.rejections
+            if alert is None and (not requests or now - first_at < OUTAGE_AGE_US):
+                continue
+            if event := _due_event(alert, now):
+                summary = f"Requests are rejected because {view.name} is unavailable"
+                new = alert or OutageAlert(key, summary, begun_at=first_at, found_at=now)
+                await self._notify(alert, new, self._body_of_outage(event, view.name, new), now)
+                return True
+        for key, alert in alerts.items():
+            if key not in unavailable and now - alert.found_at >= RESOLVED_AFTER_US:
+                await self._resolve(alert, now)
+                return True
+        return False
+
+    async def _check_causes(self, now: int) -> None:
         causes = {count.id: count for count in await self._coordinator.operators.causes()}
         alerts = {alert.cause: alert for alert in await self._storage.all(Alert)}
         self._last_found = {key: self._last_found.get(key, now) for key in alerts}
@@ -121,7 +169,9 @@ class Alerts:
                     body["text"] += (
                         f" Stuck for {plural(others, 'other cause', 'other causes')}: {stuck}."
                     )
-                await self._notify(key, alerts.get(key), event, body, now)
+                alert, summary = alerts.get(key), body["summary"]
+                new = replace(alert, summary=summary) if alert else Alert(key, summary, now)
+                await self._notify(alert, new, body, now)
                 return
         for key in alerts.keys() - causes.keys():
             if now - self._last_found[key] >= RESOLVED_AFTER_US:
@@ -142,22 +192,17 @@ class Alerts:
                 "since": _instant(alert.begun_at),
                 "url": self._console_url,
             }
-            await self._notify(alert.cause, alert, RESOLVED, body, now)
+            await self._notify(alert, alert, body, now)
 
     async def _notify(
-        self, cause: str, alert: Alert | None, event: str, body: Mapping[str, Any], now: int
+        self, stored: Alert | None, new: Alert, body: Mapping[str, Any], now: int
     ) -> None:
-        """Send a notification, unless another coordinator does."""
-        summary = str(body["summary"])
-        claimed = replace(
-            alert or Alert(cause, summary, begun_at=now),
-            summary=summary,
-            claimed_until=now + CLAIM_US,
-        )
-        if not await self._storage.compare_and_set(alert, claimed):
+        """Replace the stored alert and send a notification, unless another coordinator does."""
+        event, claimed = body["event"], replace(new, claimed_until=now + CLAIM_US)
+        if not await self._storage.compare_and_set(stored, claimed):
             return
         # The same if this notification is repeated.
-        message_id = f"{cause}-{claimed.begun_at}-{claimed.notified_at}-{event}"
+        message_id = f"{new.cause}-{claimed.begun_at}-{claimed.notified_at}-{event}"
         try:
             response = await self._webhook.send(message_id, now // SECOND, dict(body))
         except WebhookFailed as error:
@@ -170,7 +215,7 @@ class Alerts:
         await self._storage.compare_and_set(claimed, sent)
         # Some chats reject a message with the status 200, and explain that only in the body.
         response = self._webhook.redact(response)
-        log.info("alert sent", event_type=event, summary=summary, response=response)
+        log.info("alert sent", event_type=event, summary=new.summary, response=response)
 
     def _on_failure(self, error: WebhookFailed, now: int) -> None:
         if isinstance(error, WebhookRejected):
@@ -180,6 +225,20 @@ class Alerts:
             self._logged.add(str(error))
             response = self._webhook.redact(error.response)
             log.warning("alert not sent; will retry", error=str(error), response=response)
+
+    def _body_of_outage(self, event: str, participant: str, alert: Alert) -> dict[str, Any]:
+        since = _instant(alert.begun_at)
+        url = f"{self._console_url}/participants#{participant}" if self._console_url else ""
+        text = f"{alert.summary}, since {since}. See `trypact participant list`. {url}"
+        return {
+            "event": event,
+            "text": _escape(text.strip()),
+            "summary": alert.summary,
+            "cause": alert.cause,
+            "participant": participant,
+            "since": since,
+            "url": url,
+        }
 
     def _body_of_cause(
         self, event: str, cause: admin_pb2.Cause, tx: Transaction, now: int

@@ -86,6 +86,18 @@ METRICS = {
         "of a table: transactions, outcomes or audit. Normally up to a minute.",
         ("table",),
     ),
+    "trypact_participant_available": Metric(
+        MetricType.GAUGE,
+        "1 if a registered participant has a live instance that a coordinator has reached, or a "
+        "fixed URL that is not down; otherwise 0.",
+        ("participant",),
+    ),
+    "trypact_participant_outage_rejections": Metric(
+        MetricType.GAUGE,
+        "Requests that this coordinator has rejected because a participant is unavailable; 0 again "
+        "when it is available.",
+        ("participant",),
+    ),
     "trypact_participant_queue_length": Metric(
         MetricType.GAUGE, "Calls queued for a participant.", ("participant",)
     ),

@@ -125,6 +125,13 @@ class Metrics(Collector):
         views = self._coordinator.registry.overview()
         queues = {view.name: self._coordinator.operators.queue_status(view.name) for view in views}
         yield _family(
+            "trypact_participant_available", {view.name: int(view.is_available) for view in views}
+        )
+        yield _family(
+            "trypact_participant_outage_rejections",
+            {view.name: view.rejections.requests for view in views},
+        )
+        yield _family(
             "trypact_participant_queue_length",
             {name: queue.queued for name, queue in queues.items()},
         )
