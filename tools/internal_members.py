@@ -16,7 +16,7 @@ INTERNAL = {
         "is_async list_expired now run run_and_complete runs_local_commits schemas skip store"
     ),
     "Inbox": "other_groups store_unreadable stored",
-    "Outbox": "keys now statements subscribe",
+    "Outbox": "count_dead keys now oldest_age statements subscribe",
     "OutgoingCall": "track",
     "Participant": "handler_context runner",
     "Relay": "publish_batch",

@@ -198,6 +198,20 @@ deliveries are done too. Until it is closed it is **open**, so a settled transac
 deliveries counts as open.
 """
 
+METRICS_TAIL = """
+## Outbox and inbox metrics
+
+A Python service [exports these gauges](../how-to/outbox.md#alerts) itself, through OpenTelemetry.
+Their label `trypact_name` is the name that it has passed to `observe_messages`.
+
+| metric | value |
+| --- | --- |
+| `trypact_outbox_oldest_message_age_seconds` | the age of the oldest undelivered message that \
+is neither dead nor blocked by its key; 0 if there is none |
+| `trypact_outbox_dead_messages` | the number of dead messages in an outbox |
+| `trypact_inbox_dead_messages` | the number of dead messages of a consumer group |
+"""
+
 
 def metrics_page() -> str:
     entries = []
@@ -206,7 +220,7 @@ def metrics_page() -> str:
         if metric.labels:
             values += ", by " + ", ".join(f"`{label}`" for label in metric.labels)
         entries.append(definition(name, values, metric.help))
-    return METRICS_HEAD + "".join(entries)
+    return METRICS_HEAD + "".join(entries) + METRICS_TAIL
 
 
 def pages() -> dict[str, str]:

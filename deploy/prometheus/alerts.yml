@@ -222,6 +222,49 @@ groups:
           summary: "Fence cleanup of {{ $labels.participant }} has not completed for a day."
           description: "Its fence table grows. The coordinators' logs have the errors."
 
+      - alert: TrypactOutboxDelayed
+        # Services export the metrics of the next four alerts with
+        # `trypact.contrib.otel.observe_messages`. All processes of a service read the same table.
+        expr: max by (job, trypact_name) (trypact_outbox_oldest_message_age_seconds) > 300
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: >-
+            A message has waited in the outbox {{ $labels.trypact_name }} for
+            {{ $value | humanizeDuration }}.
+          description: >-
+            Start its relay. If a relay is running, `trypact outbox list --database URL` shows the
+            errors of the destination.
+
+      - alert: TrypactOutboxMetricsMissing
+        # The relay may have stopped together with the last process that has exported them.
+        expr: >-
+          max by (job, trypact_name) (max_over_time(trypact_outbox_oldest_message_age_seconds[1h]))
+          unless max by (job, trypact_name) (trypact_outbox_oldest_message_age_seconds)
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "No process reports the outbox {{ $labels.trypact_name }} any more."
+          description: "Start its service. If that is running, its log has the database's error."
+
+      - alert: TrypactOutboxDeadMessages
+        expr: max by (job, trypact_name) (trypact_outbox_dead_messages) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "The outbox {{ $labels.trypact_name }} has {{ $value }} dead messages."
+          description: >-
+            They block the later messages of their keys. List them with
+            `trypact outbox list --database URL`, and resend or skip them.
+
+      - alert: TrypactInboxDeadMessages
+        expr: max by (job, trypact_name) (trypact_inbox_dead_messages) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "The inbox {{ $labels.trypact_name }} has {{ $value }} dead messages."
+          description: >-
+            List them with `trypact inbox list --database URL --group GROUP`, and retry or skip
+            them.
+
       - alert: TrypactPurgeLags
         # Services export this metric with `trypact.contrib.otel.observe_purge_lag`.
         expr: trypact_purge_lag_seconds > 3600

@@ -1,4 +1,6 @@
-"""OpenTelemetry spans for transactions and handlers. Needs the extra `otel`.
+"""OpenTelemetry spans for transactions and handlers, and gauges for messages.
+
+Needs the extra `otel`.
 
     client = trypact.Client("127.0.0.1:7000", observer=ClientSpans())
     inventory = trypact.Participant("inventory", fence=fence, observer=HandlerSpans())
@@ -7,9 +9,10 @@ A handler's span is a child of the span in which the transaction was opened. The
 the W3C traceparent and sends it with every call, even after a restart.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Protocol
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
 
 from trypact._call import Call
 from trypact._enums import Operation
@@ -28,7 +31,25 @@ with requires_extra("trypact.contrib.otel"):
     from opentelemetry.trace import SpanKind, Status, StatusCode, TracerProvider
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+if TYPE_CHECKING:
+    from sqlalchemy import Connection, Engine
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+    from trypact._database.gauge_query import GaugeQuery
+    from trypact.inbox import Inbox
+    from trypact.outbox import Outbox
+
 _PROPAGATOR = TraceContextTextMapPropagator()
+
+_OUTBOX_AGE = "trypact.outbox.oldest_message_age"
+_OUTBOX_DEAD = "trypact.outbox.dead_messages"
+_INBOX_DEAD = "trypact.inbox.dead_messages"
+# Name -> unit and description.
+_MESSAGE_GAUGES = {
+    _OUTBOX_AGE: ("s", "Age of the oldest undelivered message that is neither dead nor blocked."),
+    _OUTBOX_DEAD: ("", "Messages that an operator must resend or skip."),
+    _INBOX_DEAD: ("", "Messages that an operator must retry or skip."),
+}
 
 
 class HandlerSpans:
@@ -204,3 +225,54 @@ def observe_purge_lag(
         unit="s",
         description="How long messages may have been kept after their retention.",
     )
+
+
+def observe_messages(
+    tables: Mapping[str, tuple["Engine | AsyncEngine", "Outbox | Inbox"]],
+    meter_provider: MeterProvider | None = None,
+) -> None:
+    """Export the age of undelivered messages and the number of dead ones. Call it once.
+
+    Each collection reads the tables, so the gauges need no running relay or consumer. They are
+    `trypact.outbox.oldest_message_age` in seconds, `trypact.outbox.dead_messages` and
+    `trypact.inbox.dead_messages`, with the attribute `trypact.name`. A gauge has no value after its
+    query has failed.
+
+    Args:
+        tables: each `Outbox` and `Inbox` with the engine of its database, by a name for the
+            attribute. With an AsyncEngine, call this function on the engine's event loop.
+        meter_provider: the meter provider; by default, the global provider.
+
+    Raises TypeError for another object than an engine, and RuntimeError for an AsyncEngine without
+    a running event loop.
+
+    >>> from trypact.inbox import Inbox
+    >>> from trypact.outbox import Outbox
+    >>> observe_messages({"orders": (engine, Outbox()), "parcels": (engine, Inbox("warehouse"))})
+    """
+    # The spans need no SQLAlchemy.
+    from trypact._database.gauge_query import GaugeQuery
+    from trypact.outbox import Outbox
+
+    queries: dict[str, dict[str, GaugeQuery]] = {gauge: {} for gauge in _MESSAGE_GAUGES}
+    for name, (engine, box) in tables.items():
+        reads: dict[str, Callable[[Connection], float]] = (
+            {_OUTBOX_AGE: box.oldest_age, _OUTBOX_DEAD: box.count_dead}
+            if isinstance(box, Outbox)
+            else {_INBOX_DEAD: box.stored.count_dead}
+        )
+        for gauge, read in reads.items():
+            queries[gauge][name] = GaugeQuery(f"{gauge} of {name}", engine, read)
+    meter = metrics.get_meter("trypact", meter_provider=meter_provider)
+    for gauge, (unit, description) in _MESSAGE_GAUGES.items():
+        if queries[gauge]:
+            callback = partial(_observations, queries[gauge])
+            meter.create_observable_gauge(gauge, [callback], unit, description)
+
+
+def _observations(
+    queries: Mapping[str, "GaugeQuery"], options: CallbackOptions
+) -> Iterator[Observation]:
+    for name, query in queries.items():
+        if (value := query.value()) is not None:
+            yield Observation(value, {"trypact.name": name})

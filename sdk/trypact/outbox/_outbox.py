@@ -215,6 +215,18 @@ class Outbox:
             for state, dead, count, oldest in connection.execute(self.statements.count)
         ]
 
+    def count_dead(self, connection: Connection) -> int:
+        """Return the number of dead messages."""
+        return int(connection.execute(self.statements.count_dead).scalar_one())
+
+    def oldest_age(self, connection: Connection) -> float:
+        """Return the age in seconds of the oldest message that a relay must publish; 0 for none.
+
+        It omits dead messages and those that they block, which would hide a stopped relay.
+        """
+        created_at = connection.execute(self.statements.oldest_due).scalar_one()
+        return 0.0 if created_at is None else max(self.now(connection) - created_at, 0) / 1e6
+
     def entries(
         self,
         connection: Connection,

@@ -179,6 +179,11 @@ class Statements:
         self.count = select(
             columns.state, dead.label("dead"), func.count(), func.min(columns.created_at)
         ).group_by(columns.state, dead)
+        # Unlike `count`, these two read no closed messages.
+        self.count_dead = select(func.count()).select_from(table).where(dead)
+        self.oldest_due = select(func.min(columns.created_at)).where(
+            columns.state.in_(_stored(OPEN_STATES)), columns.due_at.is_not(None)
+        )
         self.entries = (
             select(
                 columns.id,

@@ -21,6 +21,7 @@ Series = dict[str, str | None]
 
 AVAILABLE = "trypact_participant_available{participant=inventory}"
 REJECTIONS = "trypact_participant_outage_rejections{participant=inventory}"
+OUTBOX_AGE = "trypact_outbox_oldest_message_age_seconds{trypact_name=orders}"
 
 HEALTHY: Series = {
     "up": "1+0x90",
@@ -41,6 +42,10 @@ HEALTHY: Series = {
     "trypact_fence_cleanup_lag_seconds{participant=inventory}": "21600+10x90",
     "trypact_journal_pruning_lag_seconds{table=outcomes}": "60+0x90",
     "trypact_purge_lag_seconds{trypact_cleaner=inbox}": "60+0x90",
+    # A deploy of a minute, with the relay.
+    OUTBOX_AGE: "1+0x9 stale _x5 70 1+0x72",
+    "trypact_outbox_dead_messages{trypact_name=orders}": "0+0x90",
+    "trypact_inbox_dead_messages{trypact_name=parcels}": "0+0x90",
     # An undecided transaction may stay open for long; a decided one must settle.
     "trypact_oldest_open_transaction_age_seconds{state=trying}": "40+10x90",
     "trypact_oldest_open_transaction_age_seconds{state=confirming}": "1+0x90",
@@ -152,6 +157,22 @@ FAULTS: dict[str, tuple[Series, str]] = {
         {"trypact_journal_pruning_lag_seconds{table=outcomes}": "3600+10x90"},
         "c:7080 prunes 1h 10m 0s too late.",
     ),
+    "TrypactOutboxDelayed": (
+        {OUTBOX_AGE: "0+10x90"},
+        "A message has waited in the outbox orders for 10m 0s.",
+    ),
+    "TrypactOutboxMetricsMissing": (
+        {OUTBOX_AGE: "0 0 stale"},
+        "No process reports the outbox orders any more.",
+    ),
+    "TrypactOutboxDeadMessages": (
+        {"trypact_outbox_dead_messages{trypact_name=orders}": "2+0x90"},
+        "The outbox orders has 2 dead messages.",
+    ),
+    "TrypactInboxDeadMessages": (
+        {"trypact_inbox_dead_messages{trypact_name=parcels}": "2+0x90"},
+        "The inbox parcels has 2 dead messages.",
+    ),
     "TrypactPurgeLags": (
         {"trypact_purge_lag_seconds{trypact_cleaner=inbox}": "3600+10x90"},
         "The inbox of c:7080 keeps old messages.",
@@ -182,6 +203,10 @@ ALERT_LABELS = {
     "TrypactParticipantUnresponsive": {"participant": "inventory"},
     "TrypactOrphanedReservations": {"participant": "inventory"},
     "TrypactFenceCleanupLags": {"participant": "inventory"},
+    "TrypactOutboxDelayed": {"trypact_name": "orders"},
+    "TrypactOutboxMetricsMissing": {"trypact_name": "orders"},
+    "TrypactOutboxDeadMessages": {"trypact_name": "orders"},
+    "TrypactInboxDeadMessages": {"trypact_name": "parcels"},
     "TrypactPurgeLags": {"trypact_cleaner": "inbox"},
 }
 

@@ -18,8 +18,13 @@ DASHBOARD = ROOT / "deploy/grafana/trypact.json"
 VARIABLES = {"$__rate_interval": "5m", "$job": "trypact", "$instance": ".*"}
 # Metrics of Prometheus and its client library.
 STANDARD_METRICS = {"up", "process_cpu_seconds_total", "process_resident_memory_bytes"}
-# The gauge of `trypact.contrib.otel.observe_purge_lag`, as Prometheus names it.
-SDK_METRICS = {"trypact_purge_lag_seconds"}
+# The gauges of `trypact.contrib.otel`, as Prometheus names them.
+SDK_METRICS = {
+    "trypact_purge_lag_seconds",
+    "trypact_outbox_oldest_message_age_seconds",
+    "trypact_outbox_dead_messages",
+    "trypact_inbox_dead_messages",
+}
 
 
 def exported_series() -> set[str]:
@@ -35,7 +40,7 @@ def series_in(expression: str) -> dict[str, set[str]]:
     """Return the series in an expression, with the labels of their selectors."""
     found: dict[str, set[str]] = {}
     for name, selector in re.findall(
-        r"\b((?:trypact|process)_\w+|up)\b(?:\{([^}]*)\})?", expression
+        r"\b((?:trypact|process)_\w+|up)\b(?:\{([^}]*)\})?", re.sub(r"by \(.*?\)", "", expression)
     ):
         found.setdefault(name, set()).update(re.findall(r"(\w+) *(?:=~|!=|=)", selector))
     return found

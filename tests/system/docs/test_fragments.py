@@ -27,6 +27,8 @@ import sqlalchemy as sa
 import structlog
 import trypact
 from django.db import connections
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from psycopg_pool import ConnectionPool
 from pymongo import MongoClient
 from pymongo.client_session import ClientSession
@@ -51,6 +53,7 @@ from tests.support.sandbox import SHOWN, Sandbox
 from tests.support.servers.mongodb import ReplicaSet
 from tests.support.servers.redis import RedisCluster, RedisServer
 from tests.support.servers.sql import execute
+from tests.support.waiting import SECONDS_MAX
 from tests.system.docs import inventory as generated
 from tests.system.docs.fragments import NAMES, fragments, is_fragment, run
 
@@ -771,6 +774,25 @@ async def test_outbox_page_table_fragment_creates_table(engine: Engine) -> None:
 
     with engine.begin() as connection:
         assert names["outbox"].counts(connection) == []
+
+
+async def test_outbox_page_alerts_fragment_exports_gauges(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (observing,) = fragments("docs/how-to/outbox.md", "Alerts")
+    names = {"engine": engine, "outbox": outbox.Outbox(), "inbox": NAMES["Inbox"]("warehouse")}
+    with engine.begin() as connection:
+        names["outbox"].create_tables(connection)
+        names["inbox"].create_tables(connection)
+    reader = InMemoryMetricReader()
+    meter = MeterProvider([reader], shutdown_on_exit=False).get_meter("trypact")
+    monkeypatch.setattr("opentelemetry.metrics.get_meter", lambda *_, **__: meter)
+    monkeypatch.setattr("trypact._database.gauge_query.WAIT_S", SECONDS_MAX)
+
+    await run(observing, names)
+
+    collected = await asyncio.to_thread(reader.get_metrics_data)
+    assert len(collected.resource_metrics[0].scope_metrics[0].metrics) == 3
 
 
 async def first_of(*subscribed: Any) -> AsyncIterator[Any]:

@@ -41,7 +41,7 @@ class LocalDatabase:
 
     async def run(self, work: Callable[[Connection], ResultT]) -> ResultT:
         """Run `work` in a new transaction at READ COMMITTED, and commit it."""
-        return await self.call(partial(self._run, work))
+        return await self.call(partial(self.run_sync, work))
 
     async def call(self, function: Callable[[], ResultT]) -> ResultT:
         """Call a function that uses the engine synchronously, without blocking the event loop."""
@@ -52,7 +52,8 @@ class LocalDatabase:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._threads, copy_context().run, function)
 
-    def _run(self, work: Callable[[Connection], ResultT]) -> ResultT:
+    def run_sync(self, work: Callable[[Connection], ResultT]) -> ResultT:
+        """Like `run`, on the caller's thread. With an async engine, use it only within `call`."""
         limits, backend = time_limits(), self._connections.backend
         with self._connections.connect(limits) as connection, lock_as_outage():
             backend.set_read_committed(connection)
