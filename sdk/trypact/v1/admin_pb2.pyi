@@ -518,11 +518,16 @@ class ListTransactionsResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     NOW_FIELD_NUMBER: _builtins.int
     REMAINING_FIELD_NUMBER: _builtins.int
+    JOURNAL_STALL_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty on the last page."""
     remaining: _builtins.int
     """With `count_remaining`, the matches after this page. 10000 means at least that many. For
     `waiting=false` it is an upper bound.
+    """
+    journal_stall: _builtins.str
+    """While this coordinator's writes to the journal hang or fail, a sentence with the duration and
+    the error. All open transactions then need a repair, and new ones are not listed.
     """
     @_builtins.property
     def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionSummary]: ...
@@ -537,10 +542,11 @@ class ListTransactionsResponse(_message.Message):
         next_page_token: _builtins.str = ...,
         now: _timestamp_pb2.Timestamp | None = ...,
         remaining: _builtins.int = ...,
+        journal_stall: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "now", b"now", "remaining", b"remaining", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["journal_stall", b"journal_stall", "next_page_token", b"next_page_token", "now", b"now", "remaining", b"remaining", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -602,12 +608,12 @@ class TransactionSummary(_message.Message):
     cause: _builtins.str
     """The `Cause.id`; empty if the transaction is not stuck."""
     may_end_by_itself: _builtins.bool
-    """It is stuck, but needs no operator yet: waiting can help, and its cause has lasted for less
-    than two minutes.
+    """It is stuck, but raises no alert yet: waiting can help, and its cause has lasted for less
+    than two minutes. `needs_repair` shows whether an operator should act nevertheless.
     """
     needs_repair: _builtins.bool
-    """Its explanation recommends a repair, such as fixing a handler or starting a participant. That
-    can be so before it is stuck, and while it may still end by itself.
+    """Its explanation recommends a repair, such as fixing a handler, starting a participant or
+    repairing the journal. That can be so before it is stuck, and while it may still end by itself.
     """
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
@@ -1171,7 +1177,7 @@ class Cause(_message.Message):
     id: _builtins.str
     """For the filter `cause=ID`. It is the same whenever the cause occurs."""
     may_end_by_itself: _builtins.bool
-    """Neither the oldest of these transactions nor any of `xids` needs an operator yet."""
+    """Neither the oldest of these transactions nor any of `xids` raises an alert yet."""
     is_outage: _builtins.bool
     """The participant of `action` does not answer. The cause covers all its actions and operations,
     so the other fields show only the newest transaction.

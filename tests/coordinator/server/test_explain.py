@@ -168,14 +168,13 @@ def test_explain_describes_confirms_in_flight() -> None:
 
 
 @pytest.mark.parametrize("failure", [Failure.NO_INSTANCE, Failure.UNREACHABLE])
-def test_explain_demands_no_operator_when_the_participant_is_down(failure: Failure) -> None:
+def test_explain_advises_to_start_a_participant_that_is_down(failure: Failure) -> None:
     scenario = Scenario(STOCK).confirmed_tries()
     scenario.fails_until_stuck("stock", Operation.CONFIRM, failure)
 
     text = scenario.explain_after(2)
 
-    assert "It may still end by itself." in text
-    assert "operator is needed" not in text
+    assert "An operator is needed." in text
     assert "The call is retried when inventory is back." in text
     assert "Command: `trypact participant ping inventory`" in text
     assert "Otherwise: If inventory is gone for good" in text

@@ -29,7 +29,7 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.ports import CauseCount
 from trypact_coordinator.server.admin.service import summary
 from trypact_coordinator.server.explain.causes import describe_cause
-from trypact_coordinator.server.explain.explanation import describe, explain
+from trypact_coordinator.server.explain.explanation import describe
 from trypact_coordinator.server.explain.progress import first_failure_at
 from trypact_coordinator.server.explain.urgency import ALERT_AGE_US
 
@@ -113,24 +113,23 @@ WAITING_CANNOT_HELP: dict[str, Callable[[], Scenario]] = {
 
 
 def verdicts(tx: Transaction, now: int) -> set[bool]:
-    """Return whether an operator is needed by the explanation, the lists and the causes."""
+    """Return whether an alert is due according to the lists and the causes."""
     assert tx.stuck
     return {
-        "operator is needed" in explain(tx, now),
         not summary(tx, now).may_end_by_itself,
         not describe_cause(CauseCount("a", 1, 0), [tx], now).may_end_by_itself,
     }
 
 
 @pytest.mark.parametrize("cause", WAITING_CANNOT_HELP)
-def test_operator_is_needed_at_once_when_waiting_cannot_help(cause: str) -> None:
+def test_alert_is_due_at_once_when_waiting_cannot_help(cause: str) -> None:
     scenario = WAITING_CANNOT_HELP[cause]()
 
     assert verdicts(scenario.tx, scenario.now) == {True}
 
 
 @pytest.mark.parametrize("operation", Operation)
-def test_operator_is_needed_for_each_failure_only_from_the_age_of_the_alert(
+def test_alert_is_due_for_each_failure_only_after_two_minutes(
     operation: Operation,
 ) -> None:
     for failure in Failure:
@@ -141,7 +140,7 @@ def test_operator_is_needed_for_each_failure_only_from_the_age_of_the_alert(
         assert verdicts(tx, alert_at) == {True}, failure
 
 
-def test_operator_is_needed_for_unread_fence_only_from_the_age_of_the_alert() -> None:
+def test_alert_is_due_for_unread_fence_only_after_two_minutes() -> None:
     tx = in_doubt(Doubt.NOT_INSPECTED).tx
 
     assert verdicts(tx, STARTED + ALERT_AGE_US - 1) == {False}
@@ -162,6 +161,7 @@ def test_lists_advise_a_repair_exactly_when_the_explanation_does(operation: Oper
             assert summary(tx, now).needs_repair == recommends_repair(tx, now), failure
         cause = describe_cause(CauseCount("a", 1, 0), [stuck.tx], stuck.now)
         assert cause.may_end_by_itself
+        assert cause.needs_repair == ("is needed" in describe(stuck.tx, stuck.now).urgency), failure
         assert cause.needs_repair == recommends_repair(stuck.tx, stuck.now), failure
         advised.add(cause.needs_repair)
 
@@ -172,6 +172,7 @@ def test_lists_advise_a_repair_exactly_when_the_explanation_does(operation: Oper
 def test_lists_advise_a_repair_when_waiting_cannot_help(cause: str) -> None:
     scenario = WAITING_CANNOT_HELP[cause]()
 
+    assert describe(scenario.tx, scenario.now).urgency == "An operator is needed."
     assert summary(scenario.tx, scenario.now).needs_repair
     assert describe_cause(CauseCount("a", 1, 0), [scenario.tx], scenario.now).needs_repair
 

@@ -121,7 +121,7 @@ def list_(
     step = -1 if terms.pop("oldest_first") else 1
     text = _filter(filter_, **terms)
     with connected(server, timeout) as client:
-        rows, now, remaining = search(client, text, limit)
+        rows, now, remaining, _ = search(client, text, limit)
     _print_summaries(output, rows[::step], now)
     print_remaining(remaining, limit)
 
@@ -179,18 +179,25 @@ def _print_summaries(output: Format, rows: list[Any], now: int) -> None:
 @output_option
 @remote_options
 def stuck(output: Format, server: str, timeout: int, limit: int | None) -> None:
-    """List stuck transactions, paused ones, and those with repeatedly failing calls."""
+    """List stuck transactions, paused ones, and those with repeatedly failing calls.
+
+    While the journal accepts no writes, the list has all open transactions.
+    """
     with connected(server, timeout) as client:
         # In this order, so that a transaction that becomes stuck meanwhile is found.
         called = search(client, "stuck=false AND waiting=false", _CALLED_SCAN_MAX)
+        if stall := called.journal_stall:
+            called = search(client, "stuck=false AND open=true", _CALLED_SCAN_MAX)
         stuck_rows = search(client, "stuck=true").rows
         paused_rows = search(client, "paused=true AND open=true").rows
-    failing_rows = [row for row in called.rows if row.waiting_for.attempts > 1]
+    failing_rows = [row for row in called.rows if row.needs_repair or row.waiting_for.attempts > 1]
     found = {row.xid: row for row in (*failing_rows, *stuck_rows, *paused_rows)}
     if limit is None and output in (Format.TABLE, Format.WIDE):
         limit = _TABLE_ROWS
     rows = sorted(found.values(), key=_urgency)[:limit]
-    _print_stuck(output, rows, called.now)
+    _print_stuck(output, rows, called.now, stall)
+    if stall:
+        click.echo(f"{stall}. Repair the journal; new transactions are not listed.", err=True)
     if omitted := len(found) - len(rows):
         advice = f"Use --limit {len(found)} to list all, or `trypact tx causes` for a summary."
         click.echo(f"{omitted} more are not shown. {advice}", err=True)
@@ -203,7 +210,7 @@ def stuck(output: Format, server: str, timeout: int, limit: int | None) -> None:
         )
 
 
-def _print_stuck(output: Format, rows: list[Any], now: int) -> None:
+def _print_stuck(output: Format, rows: list[Any], now: int, stall: str) -> None:
     def since(row: Any) -> str:
         failing = micros(row.waiting_for, "first_failure_at")
         return briefly(now - (failing or micros(row, "created_at")))
@@ -218,14 +225,19 @@ def _print_stuck(output: Format, rows: list[Any], now: int) -> None:
         ("SINCE", since),
         ("ATTEMPTS", lambda row: str(row.waiting_for.attempts or "-")),
         ("NEXT", next_attempt),
-        ("ERROR", lambda row: row.waiting_for.reason or row.stuck_reason or "-"),
+        ("ERROR", lambda row: stall or row.waiting_for.reason or row.stuck_reason or "-"),
     ]
     wide: list[Column] = [
         ("STATE", lambda row: state_name(row.state)),
         ("ACTION", lambda row: row.waiting_for.action or "-"),
         ("NAME", lambda row: row.name or "-"),
     ]
-    print_rows(output, rows, columns, wide, empty="No transaction is stuck, paused or failing.")
+    empty = (
+        "The journal has no open transaction."
+        if stall
+        else "No transaction is stuck, paused or failing."
+    )
+    print_rows(output, rows, columns, wide, empty=empty)
 
 
 def _blocked_by(tx: admin_pb2.TransactionSummary) -> str:
@@ -241,24 +253,19 @@ def _blocked_by(tx: admin_pb2.TransactionSummary) -> str:
     return f"{branch.action.partition('.')[0]}: {operation} {branch.id}"
 
 
-def _needs_repair(row: Any) -> bool:
-    # A coordinator of 0.6.0 does not set `needs_repair`.
-    return bool(row.needs_repair or (row.stuck_reason and not row.may_end_by_itself))
-
-
 def _advice(row: Any) -> str:
-    if _needs_repair(row):
+    if row.needs_repair:
         return "investigate"
     return "resume" if row.paused else "wait"
 
 
 def _advice_for_cause(cause: admin_pb2.Cause) -> str:
-    return "investigate" if cause.needs_repair or not cause.may_end_by_itself else "wait"
+    return "investigate" if cause.needs_repair else "wait"
 
 
 def _urgency(row: Any) -> tuple[bool, bool, int]:
     since = row.waiting_for.first_failure_at.seconds or row.created_at.seconds
-    return not _needs_repair(row), not row.stuck_reason, int(since)
+    return not row.needs_repair, not row.stuck_reason, int(since)
 
 
 @tx.command()

@@ -22,6 +22,8 @@ class Found(NamedTuple):
     now: int
     # The matches beyond the limit, as in `ListTransactionsResponse.remaining`.
     remaining: int
+    # See `ListTransactionsResponse`.
+    journal_stall: str
 
 
 def search(
@@ -48,7 +50,7 @@ def search(
         rows += page.transactions
         token, left = page.next_page_token, limit - len(rows)
         if not token or left <= 0:
-            return Found(rows, micros(page, "now"), page.remaining)
+            return Found(rows, micros(page, "now"), page.remaining, page.journal_stall)
 
 
 def quoted(text: str) -> str:

@@ -45,6 +45,9 @@ async def overview(site: Site, request: Request) -> Response:
     else:
         # The causes replace the finding about stuck transactions.
         findings = [each for each in findings if each.kind != admin_pb2.FINDING_KIND_STUCK]
+        if stall := state["delayed"].journal_stall:
+            advice = "Repair the journal. Open transactions then continue automatically."
+            findings.insert(0, admin_pb2.Finding(urgent=True, summary=stall, advice=advice))
     return site.renderer.page(
         request,
         "overview",

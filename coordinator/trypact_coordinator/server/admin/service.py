@@ -61,9 +61,11 @@ from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 from trypact_coordinator.server.explain.causes import cause_headline, describe_cause
 from trypact_coordinator.server.explain.explanation import (
+    Stall,
     describe,
     needs_repair,
     ping_remedy,
+    stall_headline,
     stuck_by_urgency,
 )
 from trypact_coordinator.server.explain.headline import headline
@@ -152,6 +154,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             transactions=summaries,
             remaining=remaining,
             next_page_token=_encode_token(cursor, request.filter, now),
+            journal_stall=stall_headline(self._stall()),
             now=wire.timestamp(self._coordinator.clock.now()),
         )
 
@@ -165,7 +168,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             page = await self._coordinator.operators.find(query, cursor, limit - len(found))
             for number, tx in enumerate(page.transactions, 1):
                 if query.due_before is None or not is_waiting(tx, blocking_branches(tx)):
-                    found.append(summary(tx, self._coordinator.clock.now()))
+                    found.append(summary(tx, self._coordinator.clock.now(), self._stall()))
                     if command_kind:
                         self._add_commands(found[-1], tx, query, command_kind)
                 if number % ROWS_IN_TURN == 0:
@@ -174,6 +177,9 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             if not cursor or len(found) == limit:
                 break
         return found, cursor
+
+    def _stall(self) -> Stall:
+        return self._coordinator.writer.stalled_for()
 
     def _selection(self, query: Query) -> Selection:
         name = query.participant
@@ -230,7 +236,8 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             current_caller().rights.require(PAYLOADS)
             entry = audit_entry(self._coordinator, context, "read payloads", tx.xid)
             await self._coordinator.audit.write(entry)
-        transaction = detail(tx, now)
+        stall = self._stall()
+        transaction = detail(tx, now, stall)
         self._add_commands(transaction.summary, tx, parse_filter(request.filter, now))
         if request.include_payloads:
             for shown, branch in zip(transaction.branches, tx.branches, strict=True):
@@ -245,7 +252,6 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
                 await asyncio.sleep(0)
         participants = self._coordinator.registry.participants()
         over_http = {name for name, each in participants.items() if each.has_url}
-        stall = self._coordinator.writer.stalled_for()
         return admin_pb2.ShowTransactionResponse(
             transaction=transaction,
             explanation=describe(tx, now, stall, over_http, transaction.branches),
@@ -269,7 +275,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             counts = await self._coordinator.operators.causes()
             # A cause has no examples if it was resolved after the count.
             causes = [
-                describe_cause(count, examples, self._coordinator.clock.now())
+                describe_cause(count, examples, self._coordinator.clock.now(), self._stall())
                 for count in counts[:limit]
                 if (examples := await self._coordinator.operators.examples(count))
             ]
@@ -474,7 +480,7 @@ def _filter_hash(filter_: str) -> bytes:
 # ---------------------------------------------------------------- messages
 
 
-def summary(tx: Transaction, now: int = 0) -> admin_pb2.TransactionSummary:
+def summary(tx: Transaction, now: int = 0, stall: Stall = None) -> admin_pb2.TransactionSummary:
     """Convert a transaction for a list."""
     blocking = blocking_branches(tx)
     # A list shows the same stuck branch as the explanation.
@@ -487,14 +493,14 @@ def summary(tx: Transaction, now: int = 0) -> admin_pb2.TransactionSummary:
         paused=tx.paused,
         stuck_reason=stuck_reason(tx),
         may_end_by_itself=tx.stuck and not needs_operator(tx, now),
-        needs_repair=needs_repair(tx, now),
+        needs_repair=needs_repair(tx, now, stall),
         cause=cause_id(tx) or "",
         created_at=wire.timestamp(tx.created_at),
         settled_at=wire.timestamp(tx.settled_at),
         labels=dict(tx.spec.labels),
         branches=len(tx.branches),
         waiting_for=branch_detail(tx, shown[0]) if blocking else None,
-        headline=headline(tx, blocking, now),
+        headline=stall_headline(stall if tx.is_open else None) or headline(tx, blocking, now),
         mark=mark_of(tx, blocking),
     )
 
@@ -535,11 +541,11 @@ def branch_detail(tx: Transaction, branch: Branch) -> admin_pb2.BranchDetail:
     return shown
 
 
-def detail(tx: Transaction, now: int = 0) -> admin_pb2.TransactionDetail:
+def detail(tx: Transaction, now: int = 0, stall: Stall = None) -> admin_pb2.TransactionDetail:
     """Convert a transaction with its branches and timeline."""
     why = tx.cancellation
     return admin_pb2.TransactionDetail(
-        summary=summary(tx, now),
+        summary=summary(tx, now, stall),
         decision=wire.number(tx.decision),
         reason=cancel_reason(tx),
         cancel_cause=wire.number(why.cause if why else None),

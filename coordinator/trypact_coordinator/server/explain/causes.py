@@ -9,7 +9,7 @@ from trypact_coordinator.core.sentences import operation_name
 from trypact_coordinator.core.transaction import Branch, Transaction
 from trypact_coordinator.ports import CauseCount
 from trypact_coordinator.server import wire
-from trypact_coordinator.server.explain.explanation import branch_needs_repair, needs_repair
+from trypact_coordinator.server.explain.explanation import Stall, branch_needs_repair, needs_repair
 from trypact_coordinator.server.explain.headline import headline, outstanding_call
 from trypact_coordinator.server.explain.progress import first_failure_at
 from trypact_coordinator.server.explain.urgency import branch_needs_operator, needs_operator
@@ -17,14 +17,16 @@ from trypact_coordinator.server.explain.urgency import branch_needs_operator, ne
 _XIDS_MAX = 3
 
 
-def describe_cause(count: CauseCount, examples: Sequence[Transaction], now: int) -> admin_pb2.Cause:
+def describe_cause(
+    count: CauseCount, examples: Sequence[Transaction], now: int, stall: Stall = None
+) -> admin_pb2.Cause:
     """Describe a cause from some of its transactions, which are sorted newest first."""
     described = [_cause_of(tx, count.id) for tx in examples]
     cause = described[0][0]
     cause.id, cause.transactions = count.id, count.transactions
     cause.xids[:] = [tx.xid for tx in examples[:_XIDS_MAX]]
     cause.may_end_by_itself = not any(cause_needs_operator(tx, count.id, now) for tx in examples)
-    cause.needs_repair = any(_cause_needs_repair(tx, count.id, now) for tx in examples)
+    cause.needs_repair = any(_cause_needs_repair(tx, count.id, now, stall) for tx in examples)
     if since := wire.timestamp(min(failed_at for _, failed_at in described)):
         cause.since.CopyFrom(since)
     return cause
@@ -38,10 +40,10 @@ def cause_needs_operator(tx: Transaction, cause: str, now: int) -> bool:
     return branch_needs_operator(tx, origin, now)
 
 
-def _cause_needs_repair(tx: Transaction, cause: str, now: int) -> bool:
+def _cause_needs_repair(tx: Transaction, cause: str, now: int, stall: Stall) -> bool:
     origin = _origin(tx, cause)
-    if isinstance(origin, str):
-        return needs_repair(tx, now)
+    if stall or isinstance(origin, str):
+        return needs_repair(tx, now, stall)
     return branch_needs_operator(tx, origin, now) or branch_needs_repair(tx, origin, now)
 
 

@@ -62,6 +62,8 @@ from trypact_coordinator.text import abridged, one_line, plural
 # A label and its text.
 _Field = tuple[str, str]
 _Shown = Sequence[admin_pb2.BranchDetail]
+# While the journal accepts no writes: for how many seconds, and the error.
+Stall = tuple[float, str] | None
 
 # This many blocking branches are described after the first one, and the others are counted.
 _DESCRIBED_MAX = 4
@@ -143,7 +145,7 @@ def explain(tx: Transaction, now: int) -> str:
 def describe(
     tx: Transaction,
     now: int,
-    stall: tuple[float, str] | None = None,
+    stall: Stall = None,
     over_http: Container[str] = (),
     shown: _Shown = (),
 ) -> Explanation:
@@ -178,7 +180,7 @@ def describe(
         background.insert(0, ("State", _state(tx, "It", now)))
     return Explanation(
         summary=f"{title} is stuck." if tx.stuck else _state(tx, title, now),
-        urgency=_urgency(tx, now),
+        urgency=_urgency(tx, now, stall),
         facts=_labelled([*facts, ("Paused", _pause(tx))]),
         recommendation=action,
         background=_labelled(background),
@@ -192,10 +194,11 @@ def _labelled(fields: Iterable[_Field]) -> list[LabelledText]:
 # ---------------------------------------------------------------- current state
 
 
-def _urgency(tx: Transaction, now: int) -> str:
+def _urgency(tx: Transaction, now: int, stall: Stall) -> str:
     if not tx.stuck:
         return ""
-    return "An operator is needed." if needs_operator(tx, now) else "It may still end by itself."
+    is_needed = needs_repair(tx, now, stall)
+    return "An operator is needed." if is_needed else "It may still end by itself."
 
 
 def _state(tx: Transaction, title: str, now: int) -> str:
@@ -285,11 +288,19 @@ def _pause(tx: Transaction) -> str:
 # ---------------------------------------------------------------- what blocks it
 
 
+def stall_headline(stall: Stall) -> str:
+    """Describe a journal that accepts no writes in one sentence; "" without a stall."""
+    if stall is None:
+        return ""
+    seconds, error = stall
+    text = f"The journal has accepted no writes for {in_words(int(seconds * SECOND))}"
+    return f"{text}: {one_line(error)}" if error else text
+
+
 def _journal_stall(seconds: float, error: str) -> list[_Field]:
     """Describe a journal that accepts no writes. Answers received meanwhile are not in `tx`."""
-    duration = in_words(int(seconds * SECOND))
     return [
-        ("What failed", f"The journal has accepted no writes for {duration}."),
+        ("What failed", f"{stall_headline((seconds, ''))}."),
         ("Error", one_line(error)),
         ("Effect", "Nothing is decided, and answers received since then are not shown here."),
     ]
@@ -531,12 +542,12 @@ def _action(
     return action
 
 
-def needs_repair(tx: Transaction, now: int) -> bool:
+def needs_repair(tx: Transaction, now: int, stall: Stall = None) -> bool:
     """Return whether `describe` recommends more than waiting or resuming.
 
-    The advice of `tx stuck` and `tx causes` uses this rule, so that it agrees with `tx explain`.
+    `tx explain`, `tx stuck`, `tx causes` and the console all use this rule, so that they agree.
     """
-    if needs_operator(tx, now) or dispute(tx):
+    if (stall and tx.is_open) or needs_operator(tx, now) or dispute(tx):
         return True
     return tx.is_open and any(branch_needs_repair(tx, each, now) for each in _by_urgency(tx, now))
 

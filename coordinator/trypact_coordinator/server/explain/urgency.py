@@ -1,6 +1,7 @@
-"""Decides whether a stuck transaction needs an operator, or may still end by itself.
+"""Decides whether a stuck transaction is worth an alert, because it will not end by itself.
 
-Explanations, lists, causes and the webhook all use this rule, so that they agree.
+An operator who looks earlier gets the advice of `explanation.needs_repair`, which includes this
+rule.
 """
 
 from trypact_coordinator.core.policy import SECOND
