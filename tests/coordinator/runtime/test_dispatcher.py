@@ -9,9 +9,13 @@ from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
+    AnswerKind,
     Branch,
     Decision,
+    Entry,
+    EntryKind,
     Failure,
+    HandlerException,
     Operation,
     Role,
     State,
@@ -47,9 +51,11 @@ class Route:
     def live(self, now: int) -> list[Endpoint]:
         return [Endpoint(address) for address in self.endpoints[: self.live_count]]
 
-    def next_endpoint(self, now: int, branch: object = None) -> Endpoint | None:
+    def next_endpoint(self, now: int, branch: object = None, after: str = "") -> Endpoint | None:
         if not self.endpoints:
             return None
+        if after:
+            return Endpoint((2 * self.endpoints)[self.endpoints.index(after) + 1])
         self.endpoints.append(self.endpoints.pop(0))
         return Endpoint(self.endpoints[-1])
 
@@ -84,6 +90,8 @@ class Bench:
         self.reconnected: list[str] = []
         self.answered_late: set[str] = set()
         self.may_send = True
+        # The result of the previous attempt of each call.
+        self.exception: HandlerException | None = None
         self._calls: dict[str, Call] = {}
         self.dispatcher = Dispatcher(
             self.transport,
@@ -122,7 +130,11 @@ class Bench:
         )
         return replace(
             full_transaction(),
-            branches=branches,
+            branches=tuple(replace(each, last_exception=self.exception) for each in branches),
+            timeline=tuple(
+                Entry(0, EntryKind.ANSWERED, each.spec.id, answer=AnswerKind.UNKNOWN)
+                for each in branches
+            ),
             state=State.TRYING,
             decided_at=0,
             deadline_at=DEADLINE_AT,
@@ -279,6 +291,17 @@ def test_queued_call_is_not_sent_after_a_late_answer() -> None:
     bench.transport.answer(Ok())
     assert bench.sent_ids()[-2:] == ["confirm3", "confirm5"]
     assert bench.dispatcher.queue_status("inventory").queued == 0
+
+
+def test_retry_after_an_exception_goes_to_the_next_instance_with_capacity() -> None:
+    bench = Bench()
+    bench.routes.routes["inventory"] = route = Route("i:1", "i:2", "i:3")
+    route.live_count = 3
+    bench.limit_instances(calls=4)
+    bench.exception = HandlerException(instance="i:1")
+    for number in range(3):
+        bench.dispatch(Operation.CONFIRM, f"confirm{number}", attempt=2)
+    assert bench.transport.endpoints == ["i:2", "i:2", "i:3"]
 
 
 def test_calls_skip_an_instance_at_its_limit() -> None:

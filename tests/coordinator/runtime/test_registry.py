@@ -100,6 +100,21 @@ async def test_route_marks_the_endpoint_of_a_deregistered_instance(
     assert marks == [False, True]
 
 
+async def test_route_returns_the_successor_of_an_address_without_taking_a_turn(
+    fixture: RegistryFixture,
+) -> None:
+    def address(after: str = "") -> str:
+        route = fixture.registry.participants()["inventory"]
+        endpoint = route.next_endpoint(fixture.clock.us, after=after)
+        assert endpoint is not None
+        return endpoint.address
+
+    one, two = address(), address()
+
+    assert [address(one), address(one), address(two)] == [two, two, one]
+    assert [address("of a removed instance"), address()] == [one, two]
+
+
 async def test_registry_keeps_the_rest_of_a_gap_after_a_restart(fixture: RegistryFixture) -> None:
     fixture.clock.us += 60 * SECOND
     await fixture.registry.renew("inventory", "one")

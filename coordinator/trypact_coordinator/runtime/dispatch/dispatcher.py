@@ -40,6 +40,7 @@ from trypact_coordinator.core.transaction import (
     Failure,
     Operation,
     Transaction,
+    current_exception,
     participant_of,
 )
 from trypact_coordinator.ports import Clock, Endpoint, LateAnswer, Transport
@@ -64,8 +65,13 @@ from trypact_coordinator.runtime.stats import (
 class Route(Protocol):
     """The endpoints of one participant."""
 
-    def next_endpoint(self, now: int, branch: BranchSpec | None = None) -> Endpoint | None:
-        """Return the next endpoint that serves a branch; None if no such instance may be called."""
+    def next_endpoint(
+        self, now: int, branch: BranchSpec | None = None, after: str = ""
+    ) -> Endpoint | None:
+        """Return the next endpoint that serves a branch; None if no such instance may be called.
+
+        If `after` is the address of such an endpoint, return its successor.
+        """
         ...
 
     def live(self, now: int, branch: BranchSpec | None = None) -> Sequence[Endpoint]:
@@ -472,7 +478,7 @@ class Dispatcher:
         is_rare = queue.retries_in_flight < CALLS_MIN and queue.failures < FAILURES_MIN
         if is_retry and not is_rare and participant.retries_in_flight >= calls_max * RETRY_SHARE:
             return False
-        instance = self._next_instance(queue, call.branch, is_retry, now)
+        instance = self._next_instance(queue, call, is_retry, now)
         if instance is None:
             answer = without_endpoint(participant.route, call.branch, now)
             if answer.failure is Failure.NO_HANDLER:
@@ -494,7 +500,7 @@ class Dispatcher:
         return True
 
     def _next_instance(
-        self, queue: ActionQueue, branch: BranchSpec, is_retry: bool, now: int
+        self, queue: ActionQueue, call: Call, is_retry: bool, now: int
     ) -> InstanceCalls | None:
         """Return the next instance with capacity, an avoided one last. Else any, or None."""
         participant = queue.participant
@@ -503,7 +509,10 @@ class Dispatcher:
             if participant.route is None:
                 return None
         participant.instances = len(participant.route.live(now)) or 1
-        first = endpoint = participant.route.next_endpoint(now, branch)
+        # During a deploy, only some instances may fail. A plain round-robin could send all retries
+        # of a call to these, because other calls take the turns in between.
+        failed = self._failed_address(call) if call.attempt > 1 else ""
+        first = endpoint = participant.route.next_endpoint(now, call.branch, failed)
         avoided = None
         while endpoint is not None:
             instance = queue.instances.get(endpoint) or self._add_instance(queue, endpoint)
@@ -512,10 +521,19 @@ class Dispatcher:
                     return instance
                 if avoided is None or instance.worked_at > avoided.worked_at:
                     avoided = instance
-            endpoint = participant.route.next_endpoint(now, branch)
+            endpoint = participant.route.next_endpoint(
+                now, call.branch, failed and endpoint.address
+            )
             if endpoint == first:
                 return avoided or instance
         return None
+
+    def _failed_address(self, call: Call) -> str:
+        """Return the address at which the previous attempt ended with an exception, or ""."""
+        tx = self._peek(call.xid)
+        branch = tx and tx.branch(call.branch.id)
+        exception = current_exception(tx, branch) if tx and branch else None
+        return exception.instance if exception else ""
 
     def _add_instance(self, queue: ActionQueue, endpoint: Endpoint) -> InstanceCalls:
         if len(queue.instances) >= INSTANCES_MAX:

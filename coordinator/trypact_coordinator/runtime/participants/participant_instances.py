@@ -239,8 +239,12 @@ class ParticipantInstances:
             if (instance := self.instances.get(name)) and self.is_live(instance, now)
         ]
 
-    def next_endpoint(self, now: int, branch: BranchSpec | None = None) -> Endpoint | None:
+    def next_endpoint(
+        self, now: int, branch: BranchSpec | None = None, after: str = ""
+    ) -> Endpoint | None:
         """Return the next endpoint that serves a branch, round-robin; without a branch, any.
+
+        If `after` is the address of such an endpoint, return its successor, and take no turn.
 
         A deregistered or unreachable instance is used only if there is no other. A lapsed instance
         is never used, because another process may have its address by now.
@@ -255,6 +259,8 @@ class ParticipantInstances:
             endpoints = reachable or endpoints
         if not endpoints:
             return None
+        if after and after in (addresses := [each.address for each in endpoints]):
+            return endpoints[(addresses.index(after) + 1) % len(endpoints)]
         action = branch.action if branch else ""
         self._turns[action] += 1
         return endpoints[self._turns[action] % len(endpoints)]
