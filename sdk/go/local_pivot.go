@@ -28,14 +28,30 @@ var errNotAPivot = &Refusal{
 // It needs no Cancel, because its writes are committed if and only if the transaction is confirmed.
 // Its branch must set [Branch.Pivot]; a branch that could be cancelled is refused before try runs.
 //
+// During a deploy, another release may have written the payload. So if P cannot hold the payload,
+// or lacks one of its fields, the call fails before try runs, and is retried on another instance.
+//
 // The handler must have no effect outside of tx, because a handler that keeps failing cancels the
 // transaction. LocalPivot panics in the same cases as [Saga].
 func LocalPivot[Tx, P any](p *Participant[Tx], action string, try TryHandler[Tx, P], options ...ActionOption) {
 	// The fence runs this handler only for a Try that an earlier release has served as a saga step.
 	cancel := func(context.Context, Tx, Call[P]) error { return errNotAPivot }
 	Saga(p, action, try, cancel, options...)
-	p.localPivots[route{action, KindSaga, OperationTry}] = true
+	at := route{action, KindSaga, OperationTry}
+	p.localPivots[at] = true
+	handler := p.handlers[at]
+	p.handlers[at] = func(ctx context.Context, tx Tx, call Envelope) (any, error) {
+		if err := decodeAllFields(call.Payload, new(P)); err != nil {
+			return nil, invalidPayload{err}
+		}
+		return handler(ctx, tx, call)
+	}
 }
+
+// invalidPayload is a failure instead of a refusal, because another release may read the payload.
+type invalidPayload struct{ cause error }
+
+func (i invalidPayload) Error() string { return "invalid payload: " + i.cause.Error() }
 
 func (e *execution[Tx]) isLocalPivot() bool {
 	return e.participant.localPivots[routeOf(e.call.Envelope)]
@@ -55,6 +71,9 @@ func (e *execution[Tx]) runOrGiveUp(ctx context.Context) error {
 	retryUntil := time.Now().Add(e.call.timeout / 2)
 	for failures := 1; ; failures++ {
 		err := e.run(ctx)
+		if invalid := (invalidPayload{}); errors.As(err, &invalid) {
+			return &Refusal{Reason: invalid.Error(), Failed: true}
+		}
 		if !e.hasRun || !(isHandlerFailure(err) || isRejectedCommit(err)) {
 			return err
 		}

@@ -24,10 +24,11 @@ func placeOrder(ctx context.Context, client *trypact.Client, key string, draft D
 	if err != nil {
 		return 0, err
 	}
+	sale := Sale{Draft: draft, Cents: draft.Total()}
 	branches := []trypact.Branch{
-		{Action: "storage.reserve", Payload: map[string]any{"lines": draft.Lines}},
-		{Action: "account.pay", Payload: map[string]any{"buyer": draft.Buyer, "cents": draft.Total()}},
-		{Action: "order.save", Payload: draft, Pivot: true},
+		{Action: "storage.reserve", Payload: map[string]any{"lines": sale.Lines}},
+		{Action: "account.pay", Payload: map[string]any{"buyer": sale.Buyer, "cents": sale.Cents}},
+		{Action: "order.save", Payload: sale, Pivot: true},
 	}
 	confirmed, err := client.Execute(ctx, trypact.Request{Xid: xid, Name: "order", Branches: branches})
 	if err != nil {

@@ -54,7 +54,7 @@ func run() error {
 		return err
 	}
 	trypact.LocalPivot(participant, "order.save",
-		func(_ context.Context, tx *gorm.DB, call trypact.Call[Draft]) (any, error) {
+		func(_ context.Context, tx *gorm.DB, call trypact.Call[Sale]) (any, error) {
 			return saveOrder(tx, call.Xid, call.Payload)
 		})
 	http.Handle("/trypact", participant)

@@ -34,6 +34,13 @@ func (d Draft) Total() int64 {
 	return cents
 }
 
+// Sale is a draft with the total that the buyer pays. Any instance may save it, even one of
+// another release, whose Total could differ.
+type Sale struct {
+	Draft
+	Cents int64 `json:"cents"`
+}
+
 // Order is a row of the table `orders`.
 type Order struct {
 	ID    int64
@@ -52,18 +59,18 @@ type OrderLine struct {
 }
 
 // saveOrder turns the cart and the coupon into an order, and returns the order's id.
-func saveOrder(tx *gorm.DB, xid string, draft Draft) (int64, error) {
-	order := Order{Xid: xid, Buyer: draft.Buyer, Cents: draft.Total(), Note: draft.Note}
-	for _, line := range draft.Lines {
+func saveOrder(tx *gorm.DB, xid string, sale Sale) (int64, error) {
+	order := Order{Xid: xid, Buyer: sale.Buyer, Cents: sale.Cents, Note: sale.Note}
+	for _, line := range sale.Lines {
 		taken := tx.Exec(`DELETE FROM cart_lines WHERE buyer = ? AND item = ? AND count = ? AND cents = ?`,
-			draft.Buyer, line.Item, line.Count, line.Cents)
+			sale.Buyer, line.Item, line.Count, line.Cents)
 		if taken.RowsAffected == 0 {
 			return 0, cmp.Or(taken.Error, trypact.Refuse("cart_changed"))
 		}
 		order.Lines = append(order.Lines, OrderLine{Item: line.Item, Count: line.Count})
 	}
-	if draft.Coupon != "" {
-		taken := tx.Exec(`DELETE FROM coupons WHERE code = ?`, draft.Coupon)
+	if sale.Coupon != "" {
+		taken := tx.Exec(`DELETE FROM coupons WHERE code = ?`, sale.Coupon)
 		if taken.RowsAffected == 0 {
 			return 0, cmp.Or(taken.Error, trypact.Refuse("coupon_used"))
 		}

@@ -1,6 +1,6 @@
 import type { Request, Response } from "express";
 import { Client, RequestRefused, TransactionCancelled } from "trypact";
-import { type Draft, isDraft, total } from "./orders.js";
+import { type Draft, isDraft, toSale } from "./orders.js";
 
 const client = new Client();
 
@@ -12,10 +12,11 @@ async function placeOrder(key: string | undefined, draft: Draft): Promise<number
   // A missing key stays empty, so that `attempt` rejects it. With the prefix, all later orders of
   // the buyer would be duplicates of the first.
   const xid = await client.attempt(key ? `order-${draft.buyer}-${key}` : "");
+  const sale = toSale(draft);
   const branches = [
-    { action: "storage.reserve", payload: { lines: draft.lines } },
-    { action: "account.pay", payload: { buyer: draft.buyer, cents: total(draft) } },
-    { action: "order.save", payload: draft, pivot: true },
+    { action: "storage.reserve", payload: { lines: sale.lines } },
+    { action: "account.pay", payload: { buyer: sale.buyer, cents: sale.cents } },
+    { action: "order.save", payload: sale, pivot: true },
   ];
   const confirmed = await client.execute("order", branches, { xid });
   return confirmed.branches[2].result as number;

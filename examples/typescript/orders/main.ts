@@ -5,7 +5,7 @@ import express from "express";
 import { Participant } from "trypact";
 import { DataSource } from "typeorm";
 import { checkout } from "./checkout.js";
-import { type Draft, entities, saveOrder } from "./orders.js";
+import { entities, parseSale, saveOrder } from "./orders.js";
 
 // Only the handlers use this pool, so that other requests cannot take their connections.
 const url = process.env.DATABASE_URL;
@@ -15,7 +15,8 @@ const participant = new Participant({
   run: (work) => source.transaction(work),
   query: (manager, ...statement) => manager.sql(...statement),
 });
-participant.localPivot<Draft>("order.save", {
+participant.localPivot("order.save", {
+  parse: parseSale,
   try: (tx, call) => saveOrder(tx, call.xid, call.payload),
 });
 

@@ -7,6 +7,12 @@ type Line = { item: string; count: number; cents: number };
 /** The cart as the buyer saw it at the checkout. A real service takes `buyer` from the session. */
 export type Draft = { buyer: string; lines: Line[]; coupon?: string; note?: string };
 
+/**
+ * A draft with the total that the buyer pays. Any instance may save it, even one of another
+ * release, whose `total` could differ.
+ */
+export type Sale = Draft & { cents: number };
+
 const isText = (value: unknown) => typeof value === "string";
 const isLine = (line: any) =>
   isText(line?.item) && [line.count, line.cents].every(Number.isSafeInteger);
@@ -17,9 +23,26 @@ export function isDraft(body: any): body is Draft {
 }
 
 /** Returns the price in cents. A coupon takes off a tenth. */
-export function total({ lines, coupon }: Draft): number {
+function total({ lines, coupon }: Draft): number {
   const cents = lines.reduce((sum, line) => sum + line.cents, 0);
   return coupon ? cents - Math.floor(cents / 10) : cents;
+}
+
+/** Copies only the known fields of a request, and adds the total. */
+export function toSale(draft: Draft): Sale {
+  const { buyer, coupon, note } = draft;
+  const lines = draft.lines.map(({ item, count, cents }) => ({ item, count, cents }));
+  return { buyer, lines, coupon, note, cents: total(draft) };
+}
+
+/** Throws for a field of another release, so that this instance saves no order without it. */
+export function parseSale(payload: any): Sale {
+  const { buyer, lines, coupon, note, cents, ...others } = payload;
+  if (!isDraft(payload) || !Number.isSafeInteger(cents)) throw new TypeError("it is not a sale");
+  const othersOfLines = lines.map(({ item, count, cents, ...others }: Line) => others);
+  const [unknown] = [others, ...othersOfLines].flatMap(Object.keys);
+  if (unknown !== undefined) throw new TypeError(`${unknown} is unknown`);
+  return { ...payload, cents };
 }
 
 const text = { type: String };
@@ -54,8 +77,8 @@ const OrderLine = new EntitySchema<{ orderId: number; item: string; count: numbe
 export const entities = [CartLine, Coupon, Order, OrderLine];
 
 /** Turns the cart and the coupon into an order, and returns the order's id. */
-export async function saveOrder(tx: EntityManager, xid: string, draft: Draft): Promise<number> {
-  const { buyer, lines, coupon, note } = draft;
+export async function saveOrder(tx: EntityManager, xid: string, sale: Sale): Promise<number> {
+  const { buyer, lines, coupon, note } = sale;
   for (const { item, count, cents } of lines) {
     const { affected } = await tx.delete(CartLine, { buyer, item, count, cents });
     if (!affected) throw new Refuse("cart_changed");
@@ -64,7 +87,7 @@ export async function saveOrder(tx: EntityManager, xid: string, draft: Draft): P
     const { affected } = await tx.delete(Coupon, { code: coupon });
     if (!affected) throw new Refuse("coupon_used");
   }
-  const { id } = await tx.save(Order, { xid, buyer, cents: total(draft), note });
+  const { id } = await tx.save(Order, { xid, buyer, cents: sale.cents, note });
   const orderLines = lines.map(({ item, count }) => ({ orderId: id, item, count }));
   await tx.insert(OrderLine, orderLines);
   return id;

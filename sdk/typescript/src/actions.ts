@@ -1,8 +1,9 @@
 // The actions of a Participant: their handlers, and what an instance registers of them.
 
 import { Refuse } from "./answers.js";
-import { type ArrivedCall, type Call, forApplication, type Operation } from "./call.js";
-import { refuseAsNoPivot } from "./local-pivot.js";
+import type { ArrivedCall, Call, CallRequest, Operation } from "./call.js";
+import { forApplication } from "./call.js";
+import { givesUp, refuseAsNoPivot } from "./local-pivot.js";
 import { checkDuration, checkOptions, warnOfSpelling } from "./options.js";
 import { type Kind, participantOf } from "./transaction.js";
 
@@ -16,7 +17,10 @@ export type Handler<C, P> = (db: C, call: Call<P>) => Promise<unknown>;
 
 /** The handlers of an action, and its options. */
 export type Action<C, P, O extends Operation> = Record<O, Handler<C, P>> & {
-  /** Checks the payload and gives it its type. If it throws, the call is refused as failed. */
+  /**
+   * Checks the payload and gives it its type. If it throws, the call is refused as failed. A local
+   * pivot is first retried on other instances.
+   */
   parse?: (payload: any) => P | Promise<P>;
   /** How long the coordinator waits for each call. Only `register` sends it. */
   callTimeoutMs?: number;
@@ -135,14 +139,21 @@ export class Actions<C> {
  * Returns the call for the application, with the payload that the action's `parse` returns.
  * @internal
  */
-export async function parsed<T extends ArrivedCall>(route: Route<any>, call: T): Promise<T> {
+export async function parsed<T extends ArrivedCall>(
+  route: Route<any>,
+  request: CallRequest,
+  call: T,
+): Promise<T> {
   try {
     const payload = route.parse ? await route.parse(call.payload) : call.payload;
     return forApplication({ ...call, payload });
   } catch (error) {
     if (error instanceof Refuse) throw error;
+    const reason = `invalid payload: ${(error as Error)?.message ?? error}`;
+    // Another release of a local pivot's service may be able to read the payload.
+    if (route.isLocalPivot && !givesUp(request)) throw new TypeError(reason, { cause: error });
     // A retry would have the same payload, so this is a refusal.
-    throw new Refuse(`invalid payload: ${(error as Error)?.message ?? error}`, true);
+    throw new Refuse(reason, true);
   }
 }
 

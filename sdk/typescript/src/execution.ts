@@ -57,7 +57,7 @@ export class Execution<C> {
     const mayGiveUp = this.route.isLocalPivot && request.isOrdinary;
     try {
       const answer = mayGiveUp
-        ? await runOrGiveUp(request.call, this.#run, () => this.#hasRun, this.log)
+        ? await runOrGiveUp(request, this.#run, () => this.#hasRun, this.log)
         : await this.#run();
       if (!this.#hasRun || fence.isPool) return answer;
       return await fence.checkCommit(request.envelope, this.#enter);
@@ -148,7 +148,7 @@ export class Execution<C> {
       tryResult,
       afterTransaction: callbacks.add,
     };
-    const handle = async (db: C) => route.handle(db, await parsed(route, argument));
+    const handle = async (db: C) => route.handle(db, await parsed(route, this.request, argument));
     const handler: Scope = { isHandler: true, traceparent: call.traceparent };
     const postgresLimitMs = await prepareRun(session, run, call.timeoutMs);
     const interruptions = new Interruptions(session);

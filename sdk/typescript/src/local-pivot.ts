@@ -4,7 +4,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Refuse, RetryLater } from "./answers.js";
-import type { ArrivedCall } from "./call.js";
+import type { CallRequest } from "./call.js";
 import { causes, DatabaseUnavailable, failureOf } from "./fence.js";
 import { Locked } from "./lock-waits.js";
 import type { Log } from "./log.js";
@@ -22,18 +22,27 @@ export function refuseAsNoPivot(): never {
 }
 
 /**
+ * Whether a call ends with a refusal if it keeps failing. A replay never does, because its
+ * transaction is already confirmed.
+ */
+export function givesUp(request: CallRequest): boolean {
+  return request.isOrdinary && request.call.attempt >= FAILURES_MAX;
+}
+
+/**
  * Runs a call, and throws a Refuse if its handler keeps failing. The earlier attempts may have met
  * only an outage, or other instances, so it counts the failures within this call.
  *
  * @param hasRun whether the last run has reached the handler
  */
 export async function runOrGiveUp<T>(
-  call: ArrivedCall,
+  request: CallRequest,
   run: () => Promise<T>,
   hasRun: () => boolean,
   log: Log,
 ): Promise<T> {
-  if (call.attempt < FAILURES_MAX) return run();
+  if (!givesUp(request)) return run();
+  const { call } = request;
   const retryUntil = performance.now() + call.timeoutMs / 2;
   for (let failures = 1; ; failures++) {
     try {

@@ -103,6 +103,9 @@ export class Participant<C> {
    * no Cancel, because its writes are committed if and only if the transaction is confirmed. Its
    * branch needs `pivot: true`; a branch that could be cancelled is refused before `try` runs.
    *
+   * During a deploy, another release may have written the payload. So let `parse` throw for a field
+   * that it does not know. The call then fails, and is retried on another instance.
+   *
    * The handler must have no effect outside of its `db`, because a handler that keeps failing
    * cancels the transaction.
    */
@@ -261,7 +264,8 @@ export class Participant<C> {
   async #choose(route: Route<C>, request: CallRequest): Promise<object> {
     if (request.isForFence) return { databases: this.#databases.names() };
     try {
-      const name = (await this.#chooseDatabase!(await parsed(route, request.call))) ?? "";
+      const call = await parsed(route, request, request.call);
+      const name = (await this.#chooseDatabase!(call)) ?? "";
       if (this.#databases.has(name)) return { database: name };
       throw new Refuse(`UNKNOWN_DATABASE: no database is named ${stringify(name).slice(0, 80)}`);
     } catch (error) {

@@ -72,6 +72,14 @@ async function work(db: any, call: Call<ReturnType<typeof order>>) {
 
 const runsByXid = new Map<string, number>();
 
+function withKnownFields(payload: any) {
+  const { cents, sql, on, then, times, ...others } = payload;
+  const [unknown] = Object.keys(others);
+  if (unknown) throw new TypeError(`${unknown} is unknown`);
+  integer(cents);
+  return payload;
+}
+
 async function save(db: any, call: Call<any>) {
   const run = (runsByXid.get(call.xid) ?? 0) + 1;
   runsByXid.set(call.xid, run);
@@ -186,7 +194,7 @@ serve(library, "library.store_result", storeResult);
 serve(library, "library.read", read);
 serve(library, "library.initiate", initiate);
 serve(library, "library.place", place);
-library.localPivot("library.save", { try: save });
+library.localPivot("library.save", { try: save, parse: withKnownFields });
 const verbs = ["work", "hurried", "locking"];
 if (release === "2") {
   const added = ({ cents, tip = 0, fee = 1 }: any) => integer(cents) + integer(tip) + integer(fee);

@@ -888,6 +888,18 @@ async def test_local_pivot_succeeds_when_its_last_run_loses_a_reply(library: Par
 
 
 @ability("local pivots")
+async def test_local_pivot_fails_until_its_fifth_call_when_it_cannot_read_the_payload(
+    library: Participants,
+) -> None:
+    payloads: list[dict[str, Any]] = [{"shipping": 0}, {"cents": None}, {"cents": "five"}]
+    for payload in payloads:
+        pivot = Pivot(library, **payload)
+        assert await pivot.call(4) == FAILED
+        assert await pivot.call(50, replay={}) == FAILED
+        assert await pivot.call(5) == ("invalid payload", [])
+
+
+@ability("local pivots")
 async def test_local_pivot_never_gives_up_in_a_replay(library: Participants) -> None:
     pivot = Pivot(library, then="raise", times=1)
 

@@ -13,8 +13,8 @@ final class DeferredPayloads implements Payloads {
   }
 
   @Override
-  public <P> P payload(String body, Class<P> type) throws IOException {
-    return resolve().payload(body, type);
+  public <P> P payload(String body, Class<P> type, boolean isStrict) throws IOException {
+    return resolve().payload(body, type, isStrict);
   }
 
   @Override

@@ -69,9 +69,10 @@ public final class Json implements Payloads {
   }
 
   @Override
-  public <P> P payload(String body, Class<P> type) throws IOException {
+  public <P> P payload(String body, Class<P> type, boolean isStrict) throws IOException {
     try {
-      return mapper.readerFor(type).at("/payload").readValue(body);
+      var reader = mapper.readerFor(type).at("/payload");
+      return (isStrict ? reader.withAttribute(UnknownField.class, this) : reader).readValue(body);
     } catch (InvalidDefinitionException error) {
       throw error; // The bug is in the class, so a retry after a deployment can succeed.
     } catch (JsonMappingException error) {
@@ -114,25 +115,32 @@ public final class Json implements Payloads {
           reader instanceof BeanDeserializerBase
               || Payloads.isNumber(bean.getBeanClass())
               || Times.isChecked(bean.getBeanClass(), reader);
-      return isChecked ? new Checked(reader) : reader;
+      return isChecked ? new Checked(reader, false) : reader;
     }
   }
 
-  /** Rejects a number that is not finite, an altered time, and a missing primitive number. */
+  /**
+   * Rejects a number that is not finite, an altered time, and a missing primitive number. With the
+   * attribute of a strict reader, it also rejects an unknown field.
+   */
   @SuppressWarnings("serial")
   private static final class Checked extends DelegatingDeserializer {
-    Checked(JsonDeserializer<?> reader) {
+    // An unwrapped object also receives the fields of its parent, which checks them.
+    private final boolean isUnwrapped;
+
+    Checked(JsonDeserializer<?> reader, boolean isUnwrapped) {
       super(reader);
+      this.isUnwrapped = isUnwrapped;
     }
 
     @Override
     protected JsonDeserializer<?> newDelegatingInstance(JsonDeserializer<?> reader) {
-      return new Checked(reader);
+      return new Checked(reader, isUnwrapped);
     }
 
     @Override
     public JsonDeserializer<Object> unwrappingDeserializer(NameTransformer names) {
-      return new Checked(getDelegatee().unwrappingDeserializer(names));
+      return new Checked(getDelegatee().unwrappingDeserializer(names), true);
     }
 
     @Override
@@ -193,6 +201,14 @@ public final class Json implements Payloads {
         if (Payloads.isPrimitiveNumber(type) && !Payloads.hasDefault(value, member)) {
           var error = JsonMappingException.from(parser, "a number is missing");
           error.prependPath(bean.handledType(), property.getName());
+          throw error;
+        }
+      }
+      if (!isUnwrapped && context.getAttribute(UnknownField.class) instanceof Payloads strict) {
+        String dropped = strict.droppedField(value, names);
+        if (dropped != null) {
+          var error = JsonMappingException.from(parser, "a field is unknown", new UnknownField());
+          error.prependPath(bean.handledType(), dropped);
           throw error;
         }
       }

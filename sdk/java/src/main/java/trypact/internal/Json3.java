@@ -44,9 +44,10 @@ final class Json3 implements Payloads {
   }
 
   @Override
-  public <P> P payload(String body, Class<P> type) throws Mismatch {
+  public <P> P payload(String body, Class<P> type, boolean isStrict) throws Mismatch {
     try {
-      return mapper.readerFor(type).at("/payload").readValue(body);
+      var reader = mapper.readerFor(type).at("/payload");
+      return (isStrict ? reader.withAttribute(UnknownField.class, this) : reader).readValue(body);
     } catch (InvalidDefinitionException error) {
       throw error; // The bug is in the class, so a retry after a deployment can succeed.
     } catch (DatabindException error) {
@@ -81,25 +82,32 @@ final class Json3 implements Payloads {
           reader instanceof BeanDeserializerBase
               || Payloads.isNumber(bean.getBeanClass())
               || Times.isChecked(bean.getBeanClass(), reader);
-      return isChecked ? new Checked(reader) : reader;
+      return isChecked ? new Checked(reader, false) : reader;
     }
   }
 
-  /** Rejects a number that is not finite, an altered time, and a missing primitive number. */
+  /**
+   * Rejects a number that is not finite, an altered time, and a missing primitive number. With the
+   * attribute of a strict reader, it also rejects an unknown field.
+   */
   private static final class Checked extends DelegatingDeserializer {
-    Checked(ValueDeserializer<?> reader) {
+    // An unwrapped object also receives the fields of its parent, which checks them.
+    private final boolean isUnwrapped;
+
+    Checked(ValueDeserializer<?> reader, boolean isUnwrapped) {
       super(reader);
+      this.isUnwrapped = isUnwrapped;
     }
 
     @Override
     protected ValueDeserializer<?> newDelegatingInstance(ValueDeserializer<?> reader) {
-      return new Checked(reader);
+      return new Checked(reader, isUnwrapped);
     }
 
     @Override
     public ValueDeserializer<Object> unwrappingDeserializer(
         DeserializationContext context, NameTransformer names) {
-      return new Checked(getDelegatee().unwrappingDeserializer(context, names));
+      return new Checked(getDelegatee().unwrappingDeserializer(context, names), true);
     }
 
     @Override
@@ -158,6 +166,14 @@ final class Json3 implements Payloads {
         if (Payloads.isPrimitiveNumber(type) && !Payloads.hasDefault(value, member)) {
           var error = DatabindException.from(parser, "a number is missing");
           error.prependPath(bean.handledType(), property.getName());
+          throw error;
+        }
+      }
+      if (!isUnwrapped && context.getAttribute(UnknownField.class) instanceof Payloads strict) {
+        String dropped = strict.droppedField(value, names);
+        if (dropped != null) {
+          var error = DatabindException.from(parser, "a field is unknown", new UnknownField());
+          error.prependPath(bean.handledType(), dropped);
           throw error;
         }
       }

@@ -22,13 +22,22 @@ public interface Payloads {
   @SuppressWarnings("serial")
   final class Mismatch extends IOException {
     Mismatch(Stream<String> steps, Exception cause) {
-      super(steps.reduce("$", String::concat) + " is missing or does not fit", cause);
+      super(steps.reduce("$", String::concat) + problem(cause), cause);
+    }
+
+    private static String problem(Exception cause) {
+      boolean isUnknown = cause.getCause() instanceof UnknownField;
+      return isUnknown ? " is unknown" : " is missing or does not fit";
     }
 
     static String step(int index, String name) {
       return index < 0 ? "." + name : "[" + index + "]";
     }
   }
+
+  /** The cause of the mapper's exception for a field that its class would drop. */
+  @SuppressWarnings("serial")
+  final class UnknownField extends Exception {}
 
   /** Throws IllegalArgumentException unless the argument is an ObjectMapper of Jackson 2 or 3. */
   static Payloads of(Object mapper) {
@@ -48,12 +57,17 @@ public interface Payloads {
         "the mapper must be a Jackson ObjectMapper, got " + mapper.getClass().getName());
   }
 
-  /** Decodes the payload in the body of a call. */
-  <P> P payload(String body, Class<P> type) throws IOException;
+  /**
+   * Decodes the payload in the body of a call.
+   *
+   * @param isStrict whether an unknown field is a {@link Mismatch}, even if the mapper or an
+   *     annotation ignores such fields
+   */
+  <P> P payload(String body, Class<P> type, boolean isStrict) throws IOException;
 
   /** Decodes a result by the same rules, because another service or release has written it. */
   default <R> R read(String result, Class<R> type) throws IOException {
-    return payload("{\"payload\":" + result + "}", type);
+    return payload("{\"payload\":" + result + "}", type, false);
   }
 
   /**
@@ -69,6 +83,23 @@ public interface Payloads {
 
   /** Encodes a payload or a result. */
   String write(Object value) throws IOException;
+
+  /**
+   * Returns the first name that the JSON of a decoded object lacks, or null.
+   *
+   * <p>A class may write fields that are none of its properties, such as the value of a getter or
+   * the fields of an unwrapped object. It would otherwise reject its own payloads.
+   *
+   * @param names the names in the received JSON that belong to no property
+   */
+  default String droppedField(Object bean, Set<String> names) {
+    try {
+      JsonNode written = names.isEmpty() ? null : Json.MAPPER.readTree(write(bean));
+      return names.stream().filter(name -> !written.has(name)).findFirst().orElse(null);
+    } catch (IOException | RuntimeException onlyDecodable) {
+      return names.iterator().next();
+    }
+  }
 
   /** Escapes each half of a surrogate pair, which a driver would send as a question mark. */
   static String withEscapedSurrogates(String json) {

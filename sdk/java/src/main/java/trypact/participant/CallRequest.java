@@ -57,19 +57,30 @@ final class CallRequest {
     this.traceParent = traceParent != null ? traceParent : field("trace_parent").textValue();
   }
 
-  /** Decodes the payload. Throws Refuse if it does not fit. */
+  /** Decodes the payload. Throws the exception of {@link #invalidPayload} if it does not fit. */
   <P> P payload(Payloads payloads, Class<P> type) throws IOException {
     try {
-      P value = payloads.payload(body, type);
+      P value = payloads.payload(body, type, isLocalPivot);
       if (value == null && type != Void.class && type != Object.class) {
-        throw new Refuse("invalid payload: it is missing", true);
+        throw invalidPayload("it is missing");
       }
       return value;
     } catch (Payloads.Mismatch error) {
       // Jackson's message is only logged, because it quotes values and class names.
       LOG.log(WARNING, "a payload does not fit " + type.getName(), error);
-      throw new Refuse("invalid payload: " + error.getMessage(), true);
+      throw invalidPayload(error.getMessage());
     }
+  }
+
+  /**
+   * Returns a refusal, because a retry would have the same payload. A local pivot fails instead
+   * until it gives up, because another release of its service may be able to read the payload.
+   */
+  private RuntimeException invalidPayload(String problem) {
+    String reason = "invalid payload: " + problem;
+    return isLocalPivot && !LocalPivot.givesUp(this)
+        ? new IllegalArgumentException(reason)
+        : new Refuse(reason, true);
   }
 
   JsonNode field(String name) {

@@ -34,6 +34,11 @@ record LocalPivot<P>(Handler<P> handler) implements Handler<P> {
     throw new Refuse(NOT_A_PIVOT, true);
   }
 
+  /** Whether this call ends with a refusal if it keeps failing. */
+  static boolean givesUp(CallRequest request) {
+    return request.mayGiveUp() && request.field("attempt").asInt() >= FAILURES_MAX;
+  }
+
   /**
    * Runs a call, and throws Refuse if the handler of a local pivot keeps failing. The earlier
    * attempts may have met only an outage, or other instances, so it counts the failures within this
@@ -43,7 +48,7 @@ record LocalPivot<P>(Handler<P> handler) implements Handler<P> {
    */
   static String runOrGiveUp(CallRequest request, Callable<String> run, BooleanSupplier hasEntered)
       throws Exception {
-    if (!request.mayGiveUp() || request.field("attempt").asInt() < FAILURES_MAX) {
+    if (!givesUp(request)) {
       return run.call();
     }
     long timeoutNs = TimeUnit.MILLISECONDS.toNanos(request.field("timeout_ms").asLong());

@@ -133,6 +133,9 @@ public final class Participant {
    * with {@link Branch#pivot(String, Object)}; a branch that could be cancelled is refused before
    * the handler runs.
    *
+   * <p>During a deploy, another release may have written the payload. So if the type cannot hold
+   * the payload, or lacks one of its fields, the call fails and is retried on another instance.
+   *
    * @param handler must have no effect outside of the fence's local transaction, because a handler
    *     that keeps failing cancels the transaction
    * @throws IllegalArgumentException for a {@link Handler#batch batch handler}

@@ -5,6 +5,8 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.fasterxml.jackson.annotation.JsonAlias;
+import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
+import com.fasterxml.jackson.annotation.JsonInclude;
 import com.fasterxml.jackson.annotation.JsonProperty;
 import com.fasterxml.jackson.annotation.JsonSubTypes;
 import com.fasterxml.jackson.annotation.JsonTypeInfo;
@@ -66,6 +68,14 @@ class PayloadsTest {
 
   static class Card extends Bean implements Payment {}
 
+  @JsonIgnoreProperties(ignoreUnknown = true)
+  @JsonInclude(JsonInclude.Include.NON_EMPTY)
+  record Cart(List<Cart> parts, String note, Payment payment, Map<String, Object> extras) {
+    public boolean isEmpty() {
+      return parts == null;
+    }
+  }
+
   private final Payloads payloads;
 
   PayloadsTest(Payloads payloads) {
@@ -113,6 +123,34 @@ class PayloadsTest {
     assertEquals(5, read("{'net_amount_cents': 5}", Flat.class).net.amountCents);
     assertEquals(5, ((Card) read("{'type': 'card', 'cents': 5}", Payment.class)).amountCents);
     assertEquals(5, ((Card) read("{'cents': 5, 'type': 'card'}", Payment.class)).amountCents);
+  }
+
+  private void readStrictly(String json, Class<?> type) throws IOException {
+    payloads.payload("{\"payload\":" + json.replace('\'', '"') + "}", type, true);
+  }
+
+  private void assertUnknown(String path, String json, Class<?> type) throws IOException {
+    var error = assertThrows(Payloads.Mismatch.class, () -> readStrictly(json, type), json);
+    assertEquals(path + " is unknown", error.getMessage());
+    read(json, type);
+  }
+
+  @Test
+  void strictReaderNamesAFieldThatTheMapperOrAnAnnotationIgnores() throws IOException {
+    assertUnknown("$.fee", "{'fee': 0, 'amount_cents': 5}", Exact.class);
+    assertUnknown("$.parts[0].fee", "{'cents': 5, 'parts': [{'cents': 5, 'fee': 1}]}", Bean.class);
+    assertUnknown("$.parts[1].gift", "{'parts': [{}, {'gift': false}]}", Cart.class);
+    assertUnknown(
+        "$.payment.pin", "{'payment': {'cents': 5, 'pin': 1, 'type': 'card'}}", Cart.class);
+    assertUnknown("$.net_fee", "{'net_amount_cents': 5, 'net_fee': 1}", Flat.class);
+  }
+
+  @Test
+  void strictReaderAcceptsEachFieldThatItsClassReadsOrWrites() throws IOException {
+    readStrictly("{'empty': true, 'note': '', 'extras': {'any': 1}, 'unset': null}", Cart.class);
+    readStrictly("{'payment': {'type': 'card', 'cents': 5}}", Cart.class);
+    readStrictly("{'net_amount_cents': 5, 'net_tip': 1}", Flat.class);
+    readStrictly("{'cents': 5, 'tax_rate': 0.1}", Defaults.class);
   }
 
   @Test

@@ -13,13 +13,9 @@ record Draft(String buyer, List<Line> lines, String coupon, String note) {
     }
   }
 
-  boolean hasCoupon() {
-    return coupon != null && !coupon.isEmpty();
-  }
-
   /** Returns the cents to pay. A coupon takes a tenth off. */
   long total() {
     long cents = lines.stream().mapToLong(Line::cents).sum();
-    return hasCoupon() ? cents - cents / 10 : cents;
+    return coupon == null || coupon.isEmpty() ? cents : cents - cents / 10;
   }
 }

@@ -28,13 +28,14 @@ class FeignOrderController {
 
   @PostMapping("/feign/orders")
   ResponseEntity<?> place(@RequestHeader("Idempotency-Key") String key, @RequestBody Draft draft) {
+    Sale sale = Sale.of(draft);
     String xid = client.attempt(OrderKey.of(draft.buyer(), key));
     Transaction transaction = client.transaction("order", xid).requires("account", "storage");
     try {
       return transaction.run(
           tx -> {
-            long id = tx.add(Branch.tcc("order.create", draft), Long.class);
-            storage.sell(draft.buyer(), draft.total(), draft.lines());
+            long id = tx.add(Branch.tcc("order.create", sale), Long.class);
+            storage.sell(sale.buyer(), sale.cents(), sale.lines());
             return ResponseEntity.ok(new Placed(id));
           });
     } catch (FeignException failed) {

@@ -8,10 +8,10 @@ class Order {
   final long cents;
   final String note;
 
-  Order(String xid, Draft draft) {
+  Order(String xid, Sale sale) {
     this.xid = xid;
-    this.buyer = draft.buyer();
-    this.cents = draft.total();
-    this.note = draft.note();
+    this.buyer = sale.buyer();
+    this.cents = sale.cents();
+    this.note = sale.note();
   }
 }

@@ -17,7 +17,7 @@ public class OrderApplication {
       participant.refuseOn(CartChanged.class, "cart_changed");
       participant.refuseOn(CouponUsed.class, "coupon_used");
       participant.localPivot(
-          "order.save", Draft.class, call -> call.result(orders.save(call.xid(), call.payload())));
+          "order.save", Sale.class, call -> call.result(orders.save(call.xid(), call.payload())));
     };
   }
 }

@@ -19,30 +19,30 @@ class OrderBranch implements ParticipantConfigurer {
 
   @Override
   public void configure(Participant participant) {
-    participant.tcc("order.create", Draft.class, this::create, this::confirm, this::cancel);
+    participant.tcc("order.create", Sale.class, this::create, this::confirm, this::cancel);
   }
 
-  Call.Accepted create(Call<Draft> call) {
+  Call.Accepted create(Call<Sale> call) {
     long id = orders.save(call.xid(), call.payload());
     rows.setStatus(id, "pending");
     return call.result(id);
   }
 
-  Call.Accepted confirm(Call<Draft> call) {
+  Call.Accepted confirm(Call<Sale> call) {
     rows.setStatus(call.tryResult(Long.class), "placed");
     return call.ok();
   }
 
-  Call.Accepted cancel(Call<Draft> call) {
-    Draft draft = call.payload();
-    for (Line line : draft.lines()) {
+  Call.Accepted cancel(Call<Sale> call) {
+    Sale sale = call.payload();
+    for (Line line : sale.lines()) {
       // The buyer may have added the item again, and a Cancel must not fail.
-      if (!rows.isInCart(draft.buyer(), line.item())) {
-        rows.returnToCart(draft.buyer(), line);
+      if (!rows.isInCart(sale.buyer(), line.item())) {
+        rows.returnToCart(sale.buyer(), line);
       }
     }
-    if (draft.hasCoupon()) {
-      rows.returnCoupon(draft.coupon());
+    if (sale.hasCoupon()) {
+      rows.returnCoupon(sale.coupon());
     }
     rows.setStatus(call.tryResult(Long.class), "cancelled");
     return call.ok();

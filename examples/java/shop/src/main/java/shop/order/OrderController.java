@@ -27,9 +27,10 @@ class OrderController {
 
   @PostMapping("/orders")
   Placed place(@RequestHeader("Idempotency-Key") String key, @RequestBody Draft draft) {
-    Branch reserve = Branch.tcc("storage.reserve", new Reservation(draft.lines()));
-    Branch pay = Branch.tcc("account.pay", new Payment(draft.buyer(), draft.total()));
-    Branch save = Branch.pivot("order.save", draft);
+    Sale sale = Sale.of(draft);
+    Branch reserve = Branch.tcc("storage.reserve", new Reservation(sale.lines()));
+    Branch pay = Branch.tcc("account.pay", new Payment(sale.buyer(), sale.cents()));
+    Branch save = Branch.pivot("order.save", sale);
 
     String xid = client.attempt(OrderKey.of(draft.buyer(), key));
     Outcome outcome = client.transaction("order", xid).execute(reserve, pay, save);

@@ -18,18 +18,18 @@ class OrderService {
   }
 
   @Transactional
-  public long save(String xid, Draft draft) {
-    for (Line line : draft.lines()) {
-      if (!rows.takeFromCart(draft.buyer(), line)) {
+  public long save(String xid, Sale sale) {
+    for (Line line : sale.lines()) {
+      if (!rows.takeFromCart(sale.buyer(), line)) {
         throw new CartChanged();
       }
     }
-    if (draft.hasCoupon() && !rows.useCoupon(draft.coupon())) {
+    if (sale.hasCoupon() && !rows.useCoupon(sale.coupon())) {
       throw new CouponUsed();
     }
-    var order = new Order(xid, draft);
+    var order = new Order(xid, sale);
     rows.insert(order);
-    draft.lines().forEach(line -> rows.insertLine(order.id, line));
+    sale.lines().forEach(line -> rows.insertLine(order.id, line));
     return order.id;
   }
 }
