@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"database/sql"
 	"encoding/json"
 	"errors"
 	"log"
@@ -14,7 +15,7 @@ const bodyBytesMax = 32 << 10
 
 // placeOrder reserves the goods, takes the payment and stores the order, or does none of these.
 // It reads no table, so that a duplicate request has the same branches after the cart is gone.
-func placeOrder(ctx context.Context, client *trypact.Client, key string, draft Draft) (int64, error) {
+func placeOrder(ctx context.Context, client *trypact.Client, db *sql.DB, key string, draft Draft) (int64, error) {
 	// A missing key stays empty, so that Attempt rejects it. With the prefix, all later orders of
 	// the buyer would be duplicates of the first.
 	if key != "" {
@@ -22,6 +23,9 @@ func placeOrder(ctx context.Context, client *trypact.Client, key string, draft D
 	}
 	xid, err := client.Attempt(ctx, key)
 	if err != nil {
+		return 0, err
+	}
+	if err := checkWritable(ctx, db); err != nil {
 		return 0, err
 	}
 	sale := Sale{Draft: draft, Cents: draft.Total()}
@@ -62,7 +66,7 @@ func failureOf(err error) (int, string) {
 	return http.StatusServiceUnavailable, "retry" // The order may be placed.
 }
 
-func checkout(client *trypact.Client) http.HandlerFunc {
+func checkout(client *trypact.Client, db *sql.DB) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		key := r.Header.Get("Idempotency-Key")
 		var draft Draft
@@ -71,7 +75,7 @@ func checkout(client *trypact.Client) http.HandlerFunc {
 			respond(w, http.StatusBadRequest, map[string]any{"error": "invalid_request"})
 			return
 		}
-		id, err := placeOrder(r.Context(), client, key, draft)
+		id, err := placeOrder(r.Context(), client, db, key, draft)
 		if err != nil {
 			status, reason := failureOf(err)
 			respond(w, status, map[string]any{"error": reason})

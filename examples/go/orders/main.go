@@ -11,33 +11,23 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
-	"strings"
 	"syscall"
 	"time"
 
-	"gorm.io/driver/mysql"
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"trypact.example/trypact"
 )
 
 // newParticipant returns a participant with its own pool, whose handlers get a GORM session.
-// dsn is a PostgreSQL URL, or a MySQL DSN such as root@tcp(127.0.0.1:3306)/shop.
 func newParticipant(dsn string) (*trypact.Participant[*gorm.DB], error) {
-	open, dialect := mysql.Open, trypact.MySQL
-	if strings.HasPrefix(dsn, "postgres") {
-		open, dialect = postgres.Open, trypact.PostgreSQL
-	}
-	orm, err := gorm.Open(open(dsn))
+	orm, db, err := newPool(dsn, 10)
 	if err != nil {
 		return nil, err
 	}
-	db, err := orm.DB()
-	if err != nil {
-		return nil, err
+	dialect := trypact.MySQL
+	if orm.Name() == "postgres" {
+		dialect = trypact.PostgreSQL
 	}
-	db.SetMaxOpenConns(10)
-	db.SetMaxIdleConns(10)
 	transactions := func(ctx context.Context, call trypact.Envelope, work trypact.Work[*gorm.DB]) error {
 		return trypact.SQLTransactions(db, dialect)(ctx, call, func(tx *sql.Tx, conn trypact.Conn) error {
 			session := orm.WithContext(ctx) // a copy, so the next line does not change orm
@@ -57,8 +47,12 @@ func run() error {
 		func(_ context.Context, tx *gorm.DB, call trypact.Call[Sale]) (any, error) {
 			return saveOrder(tx, call.Xid, call.Payload)
 		})
+	_, checks, err := newPool(os.Getenv("DATABASE_URL"), 1)
+	if err != nil {
+		return err
+	}
 	http.Handle("/trypact", participant)
-	http.Handle("POST /orders", checkout(trypact.NewClient()))
+	http.Handle("POST /orders", checkout(trypact.NewClient(), checks))
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()

@@ -1,5 +1,6 @@
 import type { Request, Response } from "express";
 import { Client, RequestRefused, TransactionCancelled } from "trypact";
+import { checkWritable } from "./database.js";
 import { type Draft, isDraft, toSale } from "./orders.js";
 
 const client = new Client();
@@ -12,6 +13,7 @@ async function placeOrder(key: string | undefined, draft: Draft): Promise<number
   // A missing key stays empty, so that `attempt` rejects it. With the prefix, all later orders of
   // the buyer would be duplicates of the first.
   const xid = await client.attempt(key ? `order-${draft.buyer}-${key}` : "");
+  await checkWritable();
   const sale = toSale(draft);
   const branches = [
     { action: "storage.reserve", payload: { lines: sale.lines } },

@@ -3,14 +3,10 @@
 
 import express from "express";
 import { Participant } from "trypact";
-import { DataSource } from "typeorm";
 import { checkout } from "./checkout.js";
-import { entities, parseSale, saveOrder } from "./orders.js";
+import { checks, source } from "./database.js";
+import { parseSale, saveOrder } from "./orders.js";
 
-// Only the handlers use this pool, so that other requests cannot take their connections.
-const url = process.env.DATABASE_URL;
-const type = url?.startsWith("postgres") ? "postgres" : "mysql";
-const source = await new DataSource({ type, url, entities }).initialize();
 const participant = new Participant({
   run: (work) => source.transaction(work),
   query: (manager, ...statement) => manager.sql(...statement),
@@ -32,5 +28,5 @@ const server = app.listen(port, "127.0.0.1", (error) => {
 const instance = participant.register(server, `http://127.0.0.1:${port}/trypact`);
 process.once("SIGTERM", async () => {
   await instance.stop();
-  server.close(() => source.destroy());
+  server.close(() => Promise.all([source.destroy(), checks.destroy()]));
 });

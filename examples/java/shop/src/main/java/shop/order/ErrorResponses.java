@@ -1,5 +1,6 @@
 package shop.order;
 
+import java.sql.SQLException;
 import java.util.Map;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
@@ -33,8 +34,8 @@ class ErrorResponses {
     };
   }
 
-  @ExceptionHandler(OutcomeUnknown.class)
-  ResponseEntity<?> unknown(RuntimeException failure) {
+  @ExceptionHandler({OutcomeUnknown.class, SQLException.class})
+  ResponseEntity<?> unknown(Exception failure) {
     LOG.warn("the outcome of an order is unknown", failure);
     return error(503, "retry");
   }

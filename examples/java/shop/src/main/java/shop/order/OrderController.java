@@ -1,5 +1,6 @@
 package shop.order;
 
+import java.sql.SQLException;
 import java.util.List;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
@@ -20,19 +21,23 @@ class OrderController {
   record Placed(long id) {}
 
   private final Client client;
+  private final OrdersDatabase database;
 
-  OrderController(Client client) {
+  OrderController(Client client, OrdersDatabase database) {
     this.client = client;
+    this.database = database;
   }
 
   @PostMapping("/orders")
-  Placed place(@RequestHeader("Idempotency-Key") String key, @RequestBody Draft draft) {
+  Placed place(@RequestHeader("Idempotency-Key") String key, @RequestBody Draft draft)
+      throws SQLException {
     Sale sale = Sale.of(draft);
     Branch reserve = Branch.tcc("storage.reserve", new Reservation(sale.lines()));
     Branch pay = Branch.tcc("account.pay", new Payment(sale.buyer(), sale.cents()));
     Branch save = Branch.pivot("order.save", sale);
 
     String xid = client.attempt(OrderKey.of(draft.buyer(), key));
+    database.checkWritable();
     Outcome outcome = client.transaction("order", xid).execute(reserve, pay, save);
     return new Placed(outcome.result("save", Long.class));
   }
