@@ -1,8 +1,10 @@
 """Runs the order services that the documentation teaches, and checks their rows and responses."""
 
 import asyncio
+import json
+import shutil
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,7 +13,7 @@ from urllib.parse import urlsplit
 
 import httpx
 
-from tests.sdk.languages import builds, wallet
+from tests.sdk.languages import builds, next_release, wallet
 from tests.support import cli
 from tests.support.language_services import connect, execute, install_fence
 from tests.support.repository import ROOT
@@ -69,26 +71,31 @@ def _order_service(language: str, url: str) -> tuple[list[str | Path], str]:
 class Shop(AsyncExitStack):
     """A coordinator and the services `storage`, `account` and `order`, as processes.
 
-    Each service has a token with its `SCOPES`. The order service reaches its database and the
-    coordinator through proxies.
+    Each service has a token with its `scopes`. The order service reaches its database and the
+    coordinator through proxies. Without `orders_url`, it shares the database of the others.
     """
 
-    def __init__(self, language: str, database_url: str, folder: Path) -> None:
+    scopes = SCOPES
+
+    def __init__(
+        self, language: str, database_url: str, folder: Path, orders_url: str = ""
+    ) -> None:
         super().__init__()
         self.language = language
         self.database_url = database_url
-        self.to_database = Proxy(urlsplit(database_url).port or 0, own_port=free_port())
+        self.orders_url = orders_url or database_url
+        # The totals that an order may have.
+        self.prices = {CENTS, CENTS_WITH_COUPON}
+        self.to_database = Proxy(urlsplit(self.orders_url).port or 0, own_port=free_port())
         self.to_coordinator = Proxy(free_port(), own_port=free_port())
         self.coordinator_url = f"http://127.0.0.1:{self.to_coordinator.target}"
         self.buyers: list[Buyer] = []
         self.processes: dict[str, ServerProcess] = {}
-        order, order_database = _order_service(language, self.to_database.url(database_url))
+        self._ports = {"order": free_port(), "next": free_port()}
         address = free_address()
         self._folder = folder
         (folder / "admin").write_text(ADMIN_TOKEN)
         self._variables = {
-            "PORT": str(free_port()),
-            "DATABASE_URL": order_database,
             "SPRING_SQL_INIT_MODE": "never",
             "TRYPACT_DATABASE": database_url,
             "TRYPACT_SERVER": address,
@@ -103,14 +110,14 @@ class Shop(AsyncExitStack):
             ],
             "storage": [BIN / "trypact", "participant", "serve", EXAMPLE / "storage.toml"],
             "account": [BIN / "trypact", "participant", "serve", EXAMPLE / "account.toml"],
-            "order": order,
         }
 
     async def open(self) -> None:
         """Create the tables, and start all processes."""
-        install_fence(self.database_url)
-        execute(self.database_url, (EXAMPLE / "schema.sql").read_text())
+        for url in {self.database_url, self.orders_url}:
+            self.create_tables(url)
         self.sql = self.enter_context(connect(self.database_url))
+        self._prepare_order_service()
         self.http = httpx.AsyncClient(
             timeout=4 * SECONDS_MAX,
             limits=httpx.Limits(max_keepalive_connections=0),
@@ -120,43 +127,77 @@ class Shop(AsyncExitStack):
         await self.enter_async_context(self.to_database)
         await self.enter_async_context(self.to_coordinator)
         await self.start("coordinator")
-        for name, scopes in SCOPES.items():
+        for name, scopes in self.scopes.items():
             token = await self.cli("token", "create", name, *(f"--scope={one}" for one in scopes))
             (self._folder / name).write_text(token.out)
-        await asyncio.gather(*map(self.start, SCOPES))
-        first = self.buyer()
+        await asyncio.gather(*map(self.start, self.scopes))
+        await self.buy_until_placed(self.buyer())
 
-        async def sells() -> bool:
-            return (await self.buy(first))[0] == 200
+    def create_tables(self, url: str) -> None:
+        install_fence(url)
+        execute(url, (EXAMPLE / "schema.sql").read_text())
 
-        await until(sells, period_s=0.1)
+    def _prepare_order_service(self) -> None:
+        url = self.to_database.url(self.orders_url)
+        self._commands["order"], self._variables["DATABASE_URL"] = _order_service(
+            self.language, url
+        )
+
+    def _build_next_release(self) -> list[str | Path]:
+        return next_release.command(self.language)
+
+    async def start_next_release(self) -> None:
+        """Start the process `next` beside `order`, and wait until the coordinator calls both."""
+
+        async def has_two_instances() -> bool:
+            listing = await self.cli("participant", "list", "-o", "json")
+            return any(len(each["instances"]) == 2 for each in json.loads(listing.out))
+
+        self._commands["next"] = await asyncio.to_thread(self._build_next_release)
+        shutil.copy(self._folder / "order", self._folder / "next")
+        await self.start("next")
+        await until(has_two_instances, period_s=0.1)
 
     async def start(self, name: str) -> None:
-        token = {"TRYPACT_TOKEN_FILE": str(self._folder / name)}
-        variables = {} if name == "coordinator" else self._variables | token
+        own = {
+            "TRYPACT_TOKEN_FILE": str(self._folder / name),
+            "PORT": str(self._ports.get(name, 0)),
+        }
+        variables = {} if name == "coordinator" else self._variables | own
         process = self.processes[name] = ServerProcess(self._commands[name], variables)
         self.callback(process.kill)
-        await asyncio.to_thread(process.wait_for, "listening on|is registered|Started ")
+        await asyncio.to_thread(
+            process.wait_for, "listening on|is registered|Started |Uvicorn running"
+        )
 
     async def cli(self, *arguments: str) -> cli.Result:
         """Run `trypact` as the administrator."""
         server = self._variables["TRYPACT_SERVER"]
         return await cli.run(*arguments, server=server, token=ADMIN_TOKEN)
 
+    def orders_sql(self, statement: str) -> Sequence[Any]:
+        """Run a statement in the orders database, even if its server has restarted or changed."""
+        if self.orders_url == self.database_url:
+            return self.sql(statement)
+        with connect(self.orders_url) as run:
+            return run(statement)
+
     def buyer(self, *, cents: int = 5000, has_coupon: bool = True) -> Buyer:
         """Add a buyer with this balance."""
         name = f"buyer{len(self.buyers)}"
         self.sql(f"INSERT INTO accounts VALUES ('{name}', {cents}, 0)")
         lines = ", ".join(str((name, *line.values())) for line in LINES)
-        self.sql(f"INSERT INTO cart_lines VALUES {lines}")
+        self.orders_sql(f"INSERT INTO cart_lines VALUES {lines}")
         if has_coupon:
-            self.sql(f"INSERT INTO coupons VALUES ('{name}')")
+            self.orders_sql(f"INSERT INTO coupons VALUES ('{name}')")
         self.buyers.append(Buyer(name, cents, has_coupon))
         return self.buyers[-1]
 
-    async def buy(self, buyer: Buyer, key: str = "key", **changes: object) -> Response:
-        """Send the buyer's draft with these changes, and record the response."""
-        url = f"http://127.0.0.1:{self._variables['PORT']}/orders"
+    async def buy(
+        self, buyer: Buyer, key: str = "key", *, at: str = "order", **changes: object
+    ) -> Response:
+        """Send the buyer's draft with these changes to a process, and record the response."""
+        url = f"http://127.0.0.1:{self._ports[at]}/orders"
         headers = {"Idempotency-Key": key}
         try:
             reply = await self.http.post(url, json=buyer.draft() | changes, headers=headers)
@@ -165,6 +206,23 @@ class Shop(AsyncExitStack):
             response = NO_RESPONSE, None
         buyer.responses.append(response)
         return response
+
+    async def buy_until_placed(self, buyer: Buyer) -> None:
+        """Retry a request with the same key."""
+
+        async def is_placed() -> bool:
+            return (await self.buy(buyer))[0] == 200
+
+        await until(is_placed, period_s=0.1)
+
+    def held_tea(self) -> int:
+        [(held,)] = self.sql("SELECT held FROM stock WHERE item = 'tea'")
+        return int(held)
+
+    async def open_transactions(self) -> list[str] | None:
+        """Return the xids, or None while the coordinator is unavailable."""
+        listing = await self.cli("tx", "list", "--open", "-o", "ids")
+        return listing.out.split() if listing.code == 0 else None
 
     @asynccontextmanager
     async def overlap(self, requests: int) -> AsyncIterator[None]:
@@ -180,33 +238,37 @@ class Shop(AsyncExitStack):
         """Wait until all transactions are closed; compare the rows and all recorded responses."""
 
         async def is_idle() -> bool:
-            listing = await self.cli("tx", "list", "--open", "-o", "ids")
-            return listing.code == 0 and not listing.out.strip()
+            return await self.open_transactions() == []
 
         await until(is_idle, period_s=0.1, seconds_max=4 * SECONDS_MAX)
         faults = [(fault, buyer) for buyer in self.buyers if (fault := self._fault_of(buyer))]
         assert not faults, f"{len(faults)} buyers have wrong rows, such as {faults[:3]}"
-        [(orders,)] = self.sql("SELECT COUNT(*) FROM orders")
+        [(orders,)] = self.orders_sql("SELECT COUNT(*) FROM orders")
         stock = set(self.sql("SELECT item, free, held FROM stock"))
         assert stock == {("tea", STOCK - 2 * orders, 0), ("cup", STOCK - orders, 0)}, stock
+        self._check_lines(orders)
+
+    def _check_lines(self, orders: int) -> None:
         lines = "SELECT item, count, COUNT(id), COUNT(*) FROM order_lines"
-        sold = set(self.sql(f"{lines} LEFT JOIN orders ON id = order_id GROUP BY item, count"))
+        sold = set(
+            self.orders_sql(f"{lines} LEFT JOIN orders ON id = order_id GROUP BY item, count")
+        )
         assert sold == {("tea", 2, orders, orders), ("cup", 1, orders, orders)}, sold
 
     def _fault_of(self, buyer: Buyer) -> str:
         where = f"WHERE buyer = '{buyer.name}'"
-        orders = dict(self.sql(f"SELECT id, cents FROM orders {where}"))
+        orders = dict(self.orders_sql(f"SELECT id, cents FROM orders {where}"))
         [account] = self.sql(f"SELECT free, held FROM accounts {where}")
-        cart = self.sql(f"SELECT item FROM cart_lines {where}")
-        coupons = self.sql(f"SELECT code FROM coupons WHERE code = '{buyer.name}'")
+        cart = self.orders_sql(f"SELECT item FROM cart_lines {where}")
+        coupons = self.orders_sql(f"SELECT code FROM coupons WHERE code = '{buyer.name}'")
         cents = sum(orders.values())
         statuses = {status for status, _ in buyer.responses}
         ids = {value for status, value in buyer.responses if status == 200}
         faults = {
-            "bought twice, or at a wrong price": cents not in (0, CENTS, CENTS_WITH_COUPON),
+            "bought twice, or at a wrong price": cents not in {0, *self.prices},
             "the payment differs from the order": account != (buyer.received_cents - cents, 0),
             "wrong cart": len(cart) != (0 if orders else len(LINES)),
-            "wrong coupon": len(coupons) != buyer.has_coupon - (cents == CENTS_WITH_COUPON),
+            "wrong coupon": len(coupons) != buyer.has_coupon - (cents not in (0, CENTS)),
             "success without that order": not ids <= orders.keys(),
             "failure of a placed order": orders and statuses == {409},
             "unexpected status": not statuses <= {200, 400, 409, 422, 503, NO_RESPONSE},
