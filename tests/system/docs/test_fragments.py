@@ -156,6 +156,7 @@ def test_fragments_of_all_pages_are_run() -> None:
     others = (
         "sdk/fence/test_application_sessions.py",
         "sdk/fence/test_locks_and_caches.py",
+        "sdk/fence/test_restored_orders.py",
         "system/docs/test_branches_page.py",
         "system/docs/test_choose_a_handler.py",
         "system/docs/test_local_writes_sqlalchemy.py",
