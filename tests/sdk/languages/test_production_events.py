@@ -1,10 +1,12 @@
 """The taught order service of each language, unchanged, in the routine events of production."""
 
 import asyncio
+import signal
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
+from urllib.parse import urlsplit
 
 import pytest
 from trypact._participant.calls.databases import ID_AGE_MAX_S
@@ -149,4 +151,24 @@ async def test_checkout_reserves_nothing_while_its_database_rejects_writes(
         assert [found for found, _ in await requests] == [status] * BUYERS
         await asyncio.gather(*map(shop.buy_until_placed, buyers))
 
+    await shop.check()
+
+
+@event("the service leaves a former primary without a restart")
+async def test_checkout_uses_the_new_primary_after_a_failover(
+    shop: Shop, orders_server: OrdersServer
+) -> None:
+    await place_orders(shop, 8, "order")  # This fills the pools.
+    interrupted, later = ([shop.buyer() for _ in range(BUYERS)] for _ in range(2))
+    shop.processes["account"].signal(signal.SIGSTOP)
+    requests = asyncio.gather(*map(shop.buy, interrupted))
+    await until(lambda: shop.held_tea() == 2 * BUYERS)
+
+    await asyncio.to_thread(orders_server.fail_over)
+    shop.orders_url = orders_server.url
+    shop.to_database.target = urlsplit(orders_server.url).port or 0
+    shop.processes["account"].signal(signal.SIGCONT)
+
+    await requests
+    await asyncio.gather(*map(shop.buy_until_placed, interrupted + later))
     await shop.check()
