@@ -115,6 +115,21 @@ async def test_route_returns_the_successor_of_an_address_without_taking_a_turn(
     assert [address("of a removed instance"), address()] == [one, two]
 
 
+async def test_route_has_one_successor_for_workers_that_share_an_address(
+    fixture: RegistryFixture,
+) -> None:
+    route = fixture.registry.participants()["inventory"]
+    other, shared = route.instances.values()
+    for _ in range(2):
+        await fixture.registry.register(replace(shared, instance="worker"))
+
+    successors = [
+        route.next_endpoint(fixture.clock.us, after=each.endpoint) for each in (shared, other)
+    ]
+
+    assert [each and each.address for each in successors] == [other.endpoint, shared.endpoint]
+
+
 async def test_registry_keeps_the_rest_of_a_gap_after_a_restart(fixture: RegistryFixture) -> None:
     fixture.clock.us += 60 * SECOND
     await fixture.registry.renew("inventory", "one")

@@ -259,8 +259,12 @@ class ParticipantInstances:
             endpoints = reachable or endpoints
         if not endpoints:
             return None
-        if after and after in (addresses := [each.address for each in endpoints]):
-            return endpoints[(addresses.index(after) + 1) % len(endpoints)]
+        if after:
+            # The workers of one web server share an address, which must have only one successor.
+            by_address = {each.address: each for each in endpoints}
+            endpoints = list(by_address.values())
+            if after in by_address:
+                return endpoints[(endpoints.index(by_address[after]) + 1) % len(endpoints)]
         action = branch.action if branch else ""
         self._turns[action] += 1
         return endpoints[self._turns[action] % len(endpoints)]
