@@ -87,7 +87,7 @@ groups:
           description: >-
             Start an instance, and check it with `trypact participant ping
             {{ $labels.participant }}`. If it is retired, run `trypact participant remove
-            {{ $labels.participant }}`.
+            {{ $labels.participant }} --force`.
 
       - alert: TrypactTransactionsFailing
         expr: rate(trypact_transactions_failed_total[4m]) > 0

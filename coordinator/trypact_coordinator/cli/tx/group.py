@@ -181,7 +181,7 @@ def _print_summaries(output: Format, rows: list[Any], now: int) -> None:
 def stuck(output: Format, server: str, timeout: int, limit: int | None) -> None:
     """List stuck transactions, paused ones, and those with repeatedly failing calls.
 
-    While the journal accepts no writes, the list has all open transactions.
+    While the journal accepts no writes, the list also has the other open transactions.
     """
     with connected(server, timeout) as client:
         # In this order, so that a transaction that becomes stuck meanwhile is found.
@@ -225,7 +225,7 @@ def _print_stuck(output: Format, rows: list[Any], now: int, stall: str) -> None:
         ("SINCE", since),
         ("ATTEMPTS", lambda row: str(row.waiting_for.attempts or "-")),
         ("NEXT", next_attempt),
-        ("ERROR", lambda row: stall or row.waiting_for.reason or row.stuck_reason or "-"),
+        ("ERROR", lambda row: row.waiting_for.reason or row.stuck_reason or stall or "-"),
     ]
     wide: list[Column] = [
         ("STATE", lambda row: state_name(row.state)),
