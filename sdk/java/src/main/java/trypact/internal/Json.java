@@ -4,9 +4,11 @@ import com.fasterxml.jackson.core.JsonParser;
 import com.fasterxml.jackson.core.JsonProcessingException;
 import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.databind.BeanDescription;
+import com.fasterxml.jackson.databind.BeanProperty;
 import com.fasterxml.jackson.databind.DeserializationConfig;
 import com.fasterxml.jackson.databind.DeserializationContext;
 import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.databind.JavaType;
 import com.fasterxml.jackson.databind.JsonDeserializer;
 import com.fasterxml.jackson.databind.JsonMappingException;
 import com.fasterxml.jackson.databind.ObjectMapper;
@@ -15,19 +17,25 @@ import com.fasterxml.jackson.databind.annotation.JsonSerialize;
 import com.fasterxml.jackson.databind.cfg.JsonNodeFeature;
 import com.fasterxml.jackson.databind.cfg.PackageVersion;
 import com.fasterxml.jackson.databind.deser.BeanDeserializerBase;
+import com.fasterxml.jackson.databind.deser.BeanDeserializerBuilder;
 import com.fasterxml.jackson.databind.deser.BeanDeserializerModifier;
 import com.fasterxml.jackson.databind.deser.SettableBeanProperty;
 import com.fasterxml.jackson.databind.deser.std.DelegatingDeserializer;
 import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
+import com.fasterxml.jackson.databind.jsonFormatVisitors.JsonFormatVisitorWrapper;
+import com.fasterxml.jackson.databind.jsonFormatVisitors.JsonObjectFormatVisitor;
 import com.fasterxml.jackson.databind.module.SimpleModule;
 import com.fasterxml.jackson.databind.util.NameTransformer;
 import com.fasterxml.jackson.databind.util.StdConverter;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
+import java.io.UncheckedIOException;
 import java.sql.Timestamp;
 import java.util.ArrayList;
+import java.util.HashSet;
 import java.util.Set;
 import java.util.TreeSet;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.stream.Stream;
 
 /** JSON with Jackson 2, whose defaults would turn 5.9 cents into 5, and missing cents into 0. */
@@ -70,9 +78,13 @@ public final class Json implements Payloads {
 
   @Override
   public <P> P payload(String body, Class<P> type, boolean isStrict) throws IOException {
+    var unknown = new UnknownFields(this::writableProperties);
     try {
       var reader = mapper.readerFor(type).at("/payload");
-      return (isStrict ? reader.withAttribute(UnknownField.class, this) : reader).readValue(body);
+      P value =
+          (isStrict ? reader.withAttribute(UnknownFields.class, unknown) : reader).readValue(body);
+      unknown.check(body, value, this);
+      return value;
     } catch (InvalidDefinitionException error) {
       throw error; // The bug is in the class, so a retry after a deployment can succeed.
     } catch (JsonMappingException error) {
@@ -82,6 +94,33 @@ public final class Json implements Payloads {
     } catch (JsonProcessingException | NumberFormatException error) {
       throw new Mismatch(Stream.empty(), error);
     }
+  }
+
+  private Set<String> writableProperties(Class<?> type) {
+    Set<String> names = new HashSet<>();
+    var visitor =
+        new JsonFormatVisitorWrapper.Base() {
+          @Override
+          public JsonObjectFormatVisitor expectObjectFormat(JavaType object) {
+            return new JsonObjectFormatVisitor.Base(getProvider()) {
+              @Override
+              public void property(BeanProperty property) {
+                names.add(property.getName());
+              }
+
+              @Override
+              public void optionalProperty(BeanProperty property) {
+                property(property);
+              }
+            };
+          }
+        };
+    try {
+      mapper.acceptJsonFormatVisitor(type, visitor);
+    } catch (JsonMappingException error) {
+      throw new UncheckedIOException(error);
+    }
+    return names;
   }
 
   @Override
@@ -108,6 +147,18 @@ public final class Json implements Payloads {
 
   @SuppressWarnings("serial")
   private static final class Checks extends BeanDeserializerModifier {
+    // Only the builder of a deserializer exposes each kind of any-setter.
+    private final Set<Class<?>> withAnySetter = ConcurrentHashMap.newKeySet();
+
+    @Override
+    public BeanDeserializerBuilder updateBuilder(
+        DeserializationConfig config, BeanDescription bean, BeanDeserializerBuilder builder) {
+      if (builder.getAnySetter() != null) {
+        withAnySetter.add(bean.getBeanClass());
+      }
+      return builder;
+    }
+
     @Override
     public JsonDeserializer<?> modifyDeserializer(
         DeserializationConfig config, BeanDescription bean, JsonDeserializer<?> reader) {
@@ -115,32 +166,35 @@ public final class Json implements Payloads {
           reader instanceof BeanDeserializerBase
               || Payloads.isNumber(bean.getBeanClass())
               || Times.isChecked(bean.getBeanClass(), reader);
-      return isChecked ? new Checked(reader, false) : reader;
+      boolean hasAnySetter = withAnySetter.contains(bean.getBeanClass());
+      return isChecked ? new Checked(reader, hasAnySetter, false) : reader;
     }
   }
 
   /**
    * Rejects a number that is not finite, an altered time, and a missing primitive number. With the
-   * attribute of a strict reader, it also rejects an unknown field.
+   * attribute of a strict reader, it also reports the fields that no property reads.
    */
   @SuppressWarnings("serial")
   private static final class Checked extends DelegatingDeserializer {
+    private final boolean hasAnySetter;
     // An unwrapped object also receives the fields of its parent, which checks them.
     private final boolean isUnwrapped;
 
-    Checked(JsonDeserializer<?> reader, boolean isUnwrapped) {
+    Checked(JsonDeserializer<?> reader, boolean hasAnySetter, boolean isUnwrapped) {
       super(reader);
+      this.hasAnySetter = hasAnySetter;
       this.isUnwrapped = isUnwrapped;
     }
 
     @Override
     protected JsonDeserializer<?> newDelegatingInstance(JsonDeserializer<?> reader) {
-      return new Checked(reader, isUnwrapped);
+      return new Checked(reader, hasAnySetter, isUnwrapped);
     }
 
     @Override
     public JsonDeserializer<Object> unwrappingDeserializer(NameTransformer names) {
-      return new Checked(getDelegatee().unwrappingDeserializer(names), true);
+      return new Checked(getDelegatee().unwrappingDeserializer(names), hasAnySetter, true);
     }
 
     @Override
@@ -182,7 +236,7 @@ public final class Json implements Payloads {
         }
       }
       copy.writeEndObject();
-      Object value = super.deserialize(copy.asParserOnFirstToken(), context);
+      Set<String> received = new HashSet<>(names);
       var absent = new ArrayList<SettableBeanProperty>();
       for (var properties = bean.properties(); properties.hasNext(); ) {
         var property = properties.next();
@@ -194,6 +248,19 @@ public final class Json implements Payloads {
           absent.add(property);
         }
       }
+      var unknown = (UnknownFields) context.getAttribute(UnknownFields.class);
+      if (unknown != null) {
+        unknown.startObject(hasAnySetter ? Set.of() : names);
+      }
+      Object value = null;
+      try {
+        value = super.deserialize(copy.asParserOnFirstToken(), context);
+      } finally {
+        // A custom deserializer may catch the exception, and try another class.
+        if (unknown != null) {
+          unknown.endObject(value, received, isUnwrapped);
+        }
+      }
       for (var property : absent) {
         Class<?> type = property.getType().getRawClass();
         String member = property.getMember() == null ? "" : property.getMember().getName();
@@ -201,14 +268,6 @@ public final class Json implements Payloads {
         if (Payloads.isPrimitiveNumber(type) && !Payloads.hasDefault(value, member)) {
           var error = JsonMappingException.from(parser, "a number is missing");
           error.prependPath(bean.handledType(), property.getName());
-          throw error;
-        }
-      }
-      if (!isUnwrapped && context.getAttribute(UnknownField.class) instanceof Payloads strict) {
-        String dropped = strict.droppedField(value, names);
-        if (dropped != null) {
-          var error = JsonMappingException.from(parser, "a field is unknown", new UnknownField());
-          error.prependPath(bean.handledType(), dropped);
           throw error;
         }
       }

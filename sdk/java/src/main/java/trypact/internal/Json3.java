@@ -2,26 +2,33 @@ package trypact.internal;
 
 import java.sql.Timestamp;
 import java.util.ArrayList;
+import java.util.HashSet;
 import java.util.Set;
 import java.util.TreeSet;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.stream.Stream;
 import tools.jackson.core.JacksonException;
 import tools.jackson.core.JsonParser;
 import tools.jackson.core.JsonToken;
 import tools.jackson.databind.BeanDescription;
+import tools.jackson.databind.BeanProperty;
 import tools.jackson.databind.DatabindException;
 import tools.jackson.databind.DeserializationConfig;
 import tools.jackson.databind.DeserializationContext;
 import tools.jackson.databind.DeserializationFeature;
+import tools.jackson.databind.JavaType;
 import tools.jackson.databind.ObjectMapper;
 import tools.jackson.databind.ValueDeserializer;
 import tools.jackson.databind.annotation.JsonSerialize;
 import tools.jackson.databind.cfg.JsonNodeFeature;
+import tools.jackson.databind.deser.BeanDeserializerBuilder;
 import tools.jackson.databind.deser.SettableBeanProperty;
 import tools.jackson.databind.deser.ValueDeserializerModifier;
 import tools.jackson.databind.deser.bean.BeanDeserializerBase;
 import tools.jackson.databind.deser.std.DelegatingDeserializer;
 import tools.jackson.databind.exc.InvalidDefinitionException;
+import tools.jackson.databind.jsonFormatVisitors.JsonFormatVisitorWrapper;
+import tools.jackson.databind.jsonFormatVisitors.JsonObjectFormatVisitor;
 import tools.jackson.databind.module.SimpleModule;
 import tools.jackson.databind.util.NameTransformer;
 import tools.jackson.databind.util.StdConverter;
@@ -45,9 +52,13 @@ final class Json3 implements Payloads {
 
   @Override
   public <P> P payload(String body, Class<P> type, boolean isStrict) throws Mismatch {
+    var unknown = new UnknownFields(this::writableProperties);
     try {
       var reader = mapper.readerFor(type).at("/payload");
-      return (isStrict ? reader.withAttribute(UnknownField.class, this) : reader).readValue(body);
+      P value =
+          (isStrict ? reader.withAttribute(UnknownFields.class, unknown) : reader).readValue(body);
+      unknown.check(body, value, this);
+      return value;
     } catch (InvalidDefinitionException error) {
       throw error; // The bug is in the class, so a retry after a deployment can succeed.
     } catch (DatabindException error) {
@@ -57,6 +68,29 @@ final class Json3 implements Payloads {
     } catch (JacksonException | NumberFormatException error) {
       throw new Mismatch(Stream.empty(), error);
     }
+  }
+
+  private Set<String> writableProperties(Class<?> type) {
+    Set<String> names = new HashSet<>();
+    var visitor =
+        new JsonFormatVisitorWrapper.Base() {
+          @Override
+          public JsonObjectFormatVisitor expectObjectFormat(JavaType object) {
+            return new JsonObjectFormatVisitor.Base(getContext()) {
+              @Override
+              public void property(BeanProperty property) {
+                names.add(property.getName());
+              }
+
+              @Override
+              public void optionalProperty(BeanProperty property) {
+                property(property);
+              }
+            };
+          }
+        };
+    mapper.acceptJsonFormatVisitor(type, visitor);
+    return names;
   }
 
   @Override
@@ -75,6 +109,20 @@ final class Json3 implements Payloads {
 
   @SuppressWarnings("serial")
   private static final class Checks extends ValueDeserializerModifier {
+    // Only the builder of a deserializer exposes each kind of any-setter.
+    private final Set<Class<?>> withAnySetter = ConcurrentHashMap.newKeySet();
+
+    @Override
+    public BeanDeserializerBuilder updateBuilder(
+        DeserializationConfig config,
+        BeanDescription.Supplier bean,
+        BeanDeserializerBuilder builder) {
+      if (builder.getAnySetter() != null) {
+        withAnySetter.add(bean.getBeanClass());
+      }
+      return builder;
+    }
+
     @Override
     public ValueDeserializer<?> modifyDeserializer(
         DeserializationConfig config, BeanDescription.Supplier bean, ValueDeserializer<?> reader) {
@@ -82,32 +130,35 @@ final class Json3 implements Payloads {
           reader instanceof BeanDeserializerBase
               || Payloads.isNumber(bean.getBeanClass())
               || Times.isChecked(bean.getBeanClass(), reader);
-      return isChecked ? new Checked(reader, false) : reader;
+      boolean hasAnySetter = withAnySetter.contains(bean.getBeanClass());
+      return isChecked ? new Checked(reader, hasAnySetter, false) : reader;
     }
   }
 
   /**
    * Rejects a number that is not finite, an altered time, and a missing primitive number. With the
-   * attribute of a strict reader, it also rejects an unknown field.
+   * attribute of a strict reader, it also reports the fields that no property reads.
    */
   private static final class Checked extends DelegatingDeserializer {
+    private final boolean hasAnySetter;
     // An unwrapped object also receives the fields of its parent, which checks them.
     private final boolean isUnwrapped;
 
-    Checked(ValueDeserializer<?> reader, boolean isUnwrapped) {
+    Checked(ValueDeserializer<?> reader, boolean hasAnySetter, boolean isUnwrapped) {
       super(reader);
+      this.hasAnySetter = hasAnySetter;
       this.isUnwrapped = isUnwrapped;
     }
 
     @Override
     protected ValueDeserializer<?> newDelegatingInstance(ValueDeserializer<?> reader) {
-      return new Checked(reader, isUnwrapped);
+      return new Checked(reader, hasAnySetter, isUnwrapped);
     }
 
     @Override
     public ValueDeserializer<Object> unwrappingDeserializer(
         DeserializationContext context, NameTransformer names) {
-      return new Checked(getDelegatee().unwrappingDeserializer(context, names), true);
+      return new Checked(getDelegatee().unwrappingDeserializer(context, names), hasAnySetter, true);
     }
 
     @Override
@@ -147,7 +198,7 @@ final class Json3 implements Payloads {
         }
       }
       copy.writeEndObject();
-      Object value = super.deserialize(copy.asParserOnFirstToken(context), context);
+      Set<String> received = new HashSet<>(names);
       var absent = new ArrayList<SettableBeanProperty>();
       for (var properties = bean.properties(); properties.hasNext(); ) {
         var property = properties.next();
@@ -159,6 +210,19 @@ final class Json3 implements Payloads {
           absent.add(property);
         }
       }
+      var unknown = (UnknownFields) context.getAttribute(UnknownFields.class);
+      if (unknown != null) {
+        unknown.startObject(hasAnySetter ? Set.of() : names);
+      }
+      Object value = null;
+      try {
+        value = super.deserialize(copy.asParserOnFirstToken(context), context);
+      } finally {
+        // A custom deserializer may catch the exception, and try another class.
+        if (unknown != null) {
+          unknown.endObject(value, received, isUnwrapped);
+        }
+      }
       for (var property : absent) {
         Class<?> type = property.getType().getRawClass();
         String member = property.getMember() == null ? "" : property.getMember().getName();
@@ -166,14 +230,6 @@ final class Json3 implements Payloads {
         if (Payloads.isPrimitiveNumber(type) && !Payloads.hasDefault(value, member)) {
           var error = DatabindException.from(parser, "a number is missing");
           error.prependPath(bean.handledType(), property.getName());
-          throw error;
-        }
-      }
-      if (!isUnwrapped && context.getAttribute(UnknownField.class) instanceof Payloads strict) {
-        String dropped = strict.droppedField(value, names);
-        if (dropped != null) {
-          var error = DatabindException.from(parser, "a field is unknown", new UnknownField());
-          error.prependPath(bean.handledType(), dropped);
           throw error;
         }
       }

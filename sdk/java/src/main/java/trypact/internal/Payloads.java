@@ -22,22 +22,17 @@ public interface Payloads {
   @SuppressWarnings("serial")
   final class Mismatch extends IOException {
     Mismatch(Stream<String> steps, Exception cause) {
-      super(steps.reduce("$", String::concat) + problem(cause), cause);
+      super(steps.reduce("$", String::concat) + " is missing or does not fit", cause);
     }
 
-    private static String problem(Exception cause) {
-      boolean isUnknown = cause.getCause() instanceof UnknownField;
-      return isUnknown ? " is unknown" : " is missing or does not fit";
+    Mismatch(String message) {
+      super(message);
     }
 
     static String step(int index, String name) {
       return index < 0 ? "." + name : "[" + index + "]";
     }
   }
-
-  /** The cause of the mapper's exception for a field that its class would drop. */
-  @SuppressWarnings("serial")
-  final class UnknownField extends Exception {}
 
   /** Throws IllegalArgumentException unless the argument is an ObjectMapper of Jackson 2 or 3. */
   static Payloads of(Object mapper) {
@@ -83,23 +78,6 @@ public interface Payloads {
 
   /** Encodes a payload or a result. */
   String write(Object value) throws IOException;
-
-  /**
-   * Returns the first name that the JSON of a decoded object lacks, or null.
-   *
-   * <p>A class may write fields that are none of its properties, such as the value of a getter or
-   * the fields of an unwrapped object. It would otherwise reject its own payloads.
-   *
-   * @param names the names in the received JSON that belong to no property
-   */
-  default String droppedField(Object bean, Set<String> names) {
-    try {
-      JsonNode written = names.isEmpty() ? null : Json.MAPPER.readTree(write(bean));
-      return names.stream().filter(name -> !written.has(name)).findFirst().orElse(null);
-    } catch (IOException | RuntimeException onlyDecodable) {
-      return names.iterator().next();
-    }
-  }
 
   /** Escapes each half of a surrogate pair, which a driver would send as a question mark. */
   static String withEscapedSurrogates(String json) {

@@ -5,15 +5,22 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.fasterxml.jackson.annotation.JsonAlias;
+import com.fasterxml.jackson.annotation.JsonAnySetter;
+import com.fasterxml.jackson.annotation.JsonBackReference;
 import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
 import com.fasterxml.jackson.annotation.JsonInclude;
+import com.fasterxml.jackson.annotation.JsonManagedReference;
 import com.fasterxml.jackson.annotation.JsonProperty;
 import com.fasterxml.jackson.annotation.JsonSubTypes;
 import com.fasterxml.jackson.annotation.JsonTypeInfo;
 import com.fasterxml.jackson.annotation.JsonUnwrapped;
+import com.fasterxml.jackson.core.JsonParser;
+import com.fasterxml.jackson.databind.DeserializationContext;
 import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.databind.JsonDeserializer;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.PropertyNamingStrategies;
+import com.fasterxml.jackson.databind.annotation.JsonDeserialize;
 import com.fasterxml.jackson.databind.module.SimpleModule;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
@@ -22,12 +29,14 @@ import java.sql.Timestamp;
 import java.time.LocalDate;
 import java.time.LocalDateTime;
 import java.util.Date;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.TimeZone;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedClass;
 import org.junit.jupiter.params.provider.MethodSource;
+import tools.jackson.databind.ValueDeserializer;
 import tools.jackson.databind.json.JsonMapper;
 import trypact.Log;
 
@@ -75,6 +84,98 @@ class PayloadsTest {
       return parts == null;
     }
   }
+
+  static class Open {
+    private final Map<String, Object> extras = new HashMap<>();
+    public Bean part;
+
+    @JsonAnySetter
+    void put(String name, Object value) {
+      extras.put(name, value);
+    }
+  }
+
+  static class FlatOpen {
+    @JsonUnwrapped public Open open;
+  }
+
+  @JsonTypeInfo(use = JsonTypeInfo.Id.NAME, include = JsonTypeInfo.As.WRAPPER_OBJECT)
+  @JsonSubTypes(@JsonSubTypes.Type(value = Voucher.class, name = "voucher"))
+  interface Wrapped {}
+
+  record Voucher(String code) implements Wrapped {
+    public boolean isPrepaid() {
+      return true;
+    }
+  }
+
+  static class Order {
+    public String currency;
+    @JsonManagedReference public List<Line> lines;
+  }
+
+  static class Line {
+    @JsonBackReference public Order order;
+    public long cents;
+
+    public String getPrice() {
+      return cents + " " + order.currency;
+    }
+  }
+
+  record Coupon(String code) {}
+
+  record Visible(
+      @JsonTypeInfo(use = JsonTypeInfo.Id.NAME, property = "kind", visible = true)
+          @JsonSubTypes(@JsonSubTypes.Type(value = Coupon.class, name = "coupon"))
+          Object discount) {}
+
+  static class Custom {
+    private Coupon coupon;
+
+    public Map<String, String> getDiscount() {
+      return Map.of("kind", "coupon", "code", coupon.code());
+    }
+
+    @JsonDeserialize(using = ByKind.class)
+    @tools.jackson.databind.annotation.JsonDeserialize(using = ByKind3.class)
+    public void setDiscount(Coupon discount) {
+      coupon = discount;
+    }
+  }
+
+  static class ByKind extends JsonDeserializer<Coupon> {
+    @Override
+    public Coupon deserialize(JsonParser parser, DeserializationContext context)
+        throws IOException {
+      var tree = context.readTree(parser);
+      return tree.has("kind") ? context.readTreeAsValue(tree, Coupon.class) : null;
+    }
+  }
+
+  static class ByKind3 extends ValueDeserializer<Coupon> {
+    @Override
+    public Coupon deserialize(
+        tools.jackson.core.JsonParser parser,
+        tools.jackson.databind.DeserializationContext context) {
+      var tree = context.readTree(parser);
+      return tree.has("kind") ? context.readTreeAsValue(tree, Coupon.class) : null;
+    }
+  }
+
+  @JsonInclude(JsonInclude.Include.NON_NULL)
+  static class Audited {
+    @JsonProperty(access = JsonProperty.Access.READ_ONLY)
+    public String createdBy;
+  }
+
+  record Unwritable(String note) {
+    public String getTotal() {
+      throw new IllegalStateException();
+    }
+  }
+
+  record Renamed(@JsonAlias("old") Coupon coupon) {}
 
   private final Payloads payloads;
 
@@ -143,6 +244,16 @@ class PayloadsTest {
     assertUnknown(
         "$.payment.pin", "{'payment': {'cents': 5, 'pin': 1, 'type': 'card'}}", Cart.class);
     assertUnknown("$.net_fee", "{'net_amount_cents': 5, 'net_fee': 1}", Flat.class);
+    assertUnknown("$.part.fee", "{'utm': 'a', 'part': {'cents': 5, 'fee': 1}}", Open.class);
+    assertUnknown("$.voucher.pin", "{'voucher': {'prepaid': true, 'pin': 1}}", Wrapped.class);
+    assertUnknown(
+        "$.lines[0].currency",
+        "{'currency': 'EUR', 'lines': [{'cents': 5, 'currency': 'USD'}]}",
+        Order.class);
+    assertUnknown("$.discount.pin", "{'discount': {'kind': 'coupon', 'pin': 1}}", Visible.class);
+    assertUnknown(
+        "$.discount.pin", "{'discount': {'kind': 'coupon', 'code': 'a', 'pin': 1}}", Custom.class);
+    assertUnknown("$.fee", "{'created_by': 'a', 'fee': 1}", Audited.class);
   }
 
   @Test
@@ -151,6 +262,19 @@ class PayloadsTest {
     readStrictly("{'payment': {'type': 'card', 'cents': 5}}", Cart.class);
     readStrictly("{'net_amount_cents': 5, 'net_tip': 1}", Flat.class);
     readStrictly("{'cents': 5, 'tax_rate': 0.1}", Defaults.class);
+    readStrictly("{'utm': 'a'}", Open.class);
+    readStrictly("{'utm': 'a'}", FlatOpen.class);
+    readStrictly("{'voucher': {'code': 'a', 'prepaid': true}}", Wrapped.class);
+    readStrictly("{'currency': 'EUR', 'lines': [{'cents': 5, 'price': '5 EUR'}]}", Order.class);
+    readStrictly("{'discount': {'kind': 'coupon', 'code': 'a'}}", Visible.class);
+    readStrictly("{'discount': {'kind': 'coupon', 'code': 'a'}}", Custom.class);
+    readStrictly("{'created_by': 'a'}", Audited.class);
+  }
+
+  @Test
+  void strictReaderAcceptsAFieldThatItCannotCheck() throws IOException {
+    readStrictly("{'note': 'a', 'fee': 1}", Unwritable.class);
+    readStrictly("{'old': {'code': 'a', 'pin': 1}}", Renamed.class);
   }
 
   @Test
