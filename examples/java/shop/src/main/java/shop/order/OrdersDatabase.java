@@ -24,8 +24,8 @@ class OrdersDatabase {
       statement.setQueryTimeout(5);
       statement.executeUpdate("UPDATE orders SET note = note WHERE 1 = 0");
     } catch (SQLException failure) {
-      // The pool's connections may lead to a former primary.
-      pool.unwrap(HikariDataSource.class).getHikariPoolMXBean().softEvictConnections();
+      // The connection may lead to a former primary.
+      pool.unwrap(HikariDataSource.class).evictConnection(connection);
       throw failure;
     }
   }
