@@ -25,10 +25,10 @@ func placeOrder(ctx context.Context, client *trypact.Client, db *sql.DB, key str
 	if err != nil {
 		return 0, err
 	}
-	if err := checkWritable(ctx, db); err != nil {
+	if err := checkWritable(db); err != nil {
 		return 0, err
 	}
-	sale := Sale{Draft: draft, Cents: draft.Total()}
+	sale := newSale(draft)
 	branches := []trypact.Branch{
 		{Action: "storage.reserve", Payload: map[string]any{"lines": sale.Lines}},
 		{Action: "account.pay", Payload: map[string]any{"buyer": sale.Buyer, "cents": sale.Cents}},

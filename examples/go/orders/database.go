@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sync/singleflight"
 	"gorm.io/driver/mysql"
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
@@ -31,9 +32,17 @@ func newPool(dsn string, connections int) (*gorm.DB, *sql.DB, error) {
 	return orm, db, nil
 }
 
+var checkInFlight singleflight.Group
+
 // checkWritable fails if the database is down, locked or read-only. It changes no row.
-func checkWritable(ctx context.Context, db *sql.DB) error {
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+// Concurrent requests share the check in flight, so that they do not queue for a connection.
+func checkWritable(db *sql.DB) error {
+	_, err, _ := checkInFlight.Do("orders", func() (any, error) { return nil, updateNoRow(db) })
+	return err
+}
+
+func updateNoRow(db *sql.DB) error {
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	conn, err := db.Conn(ctx)
 	if err != nil {

@@ -35,10 +35,18 @@ func (d Draft) Total() int64 {
 }
 
 // Sale is a draft with the total that the buyer pays. Any instance may save it, even one of
-// another release, whose Total could differ.
+// another release, whose Total could differ. It does not embed Draft, because a MarshalJSON or
+// UnmarshalJSON of Draft would then apply to the whole sale, and drop Cents.
 type Sale struct {
-	Draft
-	Cents int64 `json:"cents"`
+	Buyer  string `json:"buyer"`
+	Lines  []Line `json:"lines"`
+	Coupon string `json:"coupon"`
+	Note   string `json:"note"`
+	Cents  int64  `json:"cents"`
+}
+
+func newSale(d Draft) Sale {
+	return Sale{Buyer: d.Buyer, Lines: d.Lines, Coupon: d.Coupon, Note: d.Note, Cents: d.Total()}
 }
 
 // Order is a row of the table `orders`.

@@ -36,6 +36,8 @@ def _go() -> list[str | Path]:
     changes = {
         "cents / 10": "cents / 5",
         "type Draft struct {": 'type Draft struct {\nShipping int64 `json:"shipping,omitempty"`',
+        "type Sale struct {": 'type Sale struct {\nShipping int64 `json:"shipping,omitempty"`',
+        "Cents: d.Total()": "Cents: d.Total(), Shipping: d.Shipping",
         "type Line struct {": 'type Line struct {\nGift bool `json:"gift,omitempty"`',
         "return cents\n": "return cents + d.Shipping\n",
         "Note: sale.Note": 'Note: "next"',
