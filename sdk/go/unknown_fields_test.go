@@ -15,6 +15,7 @@ type cart struct {
 	ByShop map[string]*cartLine `json:"by_shop"`
 	Extras map[string]any       `json:"extras"`
 	Secret string               `json:"-"`
+	Gift   bool                 `json:"gift,omitempty"`
 }
 
 func (c cart) MarshalJSON() ([]byte, error) {
@@ -27,11 +28,13 @@ func (c cart) MarshalJSON() ([]byte, error) {
 
 func TestDecodeAllFieldsNamesADroppedField(t *testing.T) {
 	for payload, path := range map[string]string{
-		`{"fee": 0}`:                           "$.fee",
-		`{"secret": "x"}`:                      "$.secret",
-		`{"lines": [{}, {"wrap": false}]}`:     "$.lines[1].wrap",
-		`{"by_shop": {"a": {"wrap": {}}}}`:     "$.by_shop.a.wrap",
-		`{"count": 1, "lines": [{"wrap": 1}]}`: "$.lines[0].wrap",
+		`{"fee": 0}`:                              "$.fee",
+		`{"secret": "x"}`:                         "$.secret",
+		`{"lines": [{}, {"wrap": false}]}`:        "$.lines[1].wrap",
+		`{"by_shop": {"a": {"wrap": {}}}}`:        "$.by_shop.a.wrap",
+		`{"count": 1, "lines": [{"wrap": 1}]}`:    "$.lines[0].wrap",
+		`{"gift": false, "zfee": 3}`:              "$.zfee",
+		`{"lines": [{"gift": false, "zfee": 3}]}`: "$.lines[0].zfee",
 	} {
 		err := decodeAllFields([]byte(payload), new(cart))
 		if err == nil || err.Error() != path+" is unknown" {
@@ -45,6 +48,9 @@ func TestDecodeAllFieldsAcceptsEachFieldThatItsTypeReadsOrWrites(t *testing.T) {
 		`{"lines": [{"item": "tea", "gift": false}], "extras": {"any": 1}}`,
 		`{"lines": [{"item": "tea"}], "count": 1}`,
 		`{"unset": null}`,
+		`{"gift": false, "new": null}`,
+		`{"lines": [{"gift": false, "new": null}]}`,
+		`{"lines": [{"gift": false}], "count": 1}`,
 	} {
 		if err := decodeAllFields([]byte(payload), new(cart)); err != nil {
 			t.Errorf("%s: got %v", payload, err)
