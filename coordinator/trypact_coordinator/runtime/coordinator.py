@@ -287,7 +287,6 @@ class Coordinator:
         self._sweeper.add_shards(term.shards)
         self.pruner.start()
         instances = await self.registry_exchange.load()
-        self.registry.apply_tokens()
         await self._read_database_status()
         self.history.start(term, self._term_id, instances)
         self.writer.start()
