@@ -142,7 +142,9 @@ class ParticipantInstances:
         """Return the names of the stopped instances that have a subscription which has ended.
 
         If such an instance stayed, the removal of later instances would revive its subscription.
-        Another instance must have evidently outlived it, and no other token can displace it.
+        It must have lapsed before the last heartbeat of another instance, because instances that
+        fail together keep their subscriptions. It must also have the token name of the latest
+        registration, so that a stolen token cannot remove the instances of another token.
         """
         latest = self.latest()
         return [
