@@ -597,8 +597,9 @@ components:
       in: query
       description: >-
         By default, the request waits until a Confirm is settled or a Cancel is decided.
-        A stuck branch ends a wait for settlement early, with the status 202.
-      schema: {type: string, enum: [begun, decided, settled]}
+        With `pending`, it also ends, with the status 200, when an undecided transaction only waits for pending Tries.
+        A stuck branch or a pending Cancel ends a wait for settlement early, with the status 202.
+      schema: {type: string, enum: [begun, pending, decided, settled]}
     prefer:
       name: Prefer
       in: header
@@ -618,7 +619,7 @@ components:
 
   responses:
     Done:
-      description: Done. A one-shot transaction or a commit is confirmed.
+      description: Done. A one-shot transaction or a commit is confirmed, or with `until=pending` may be undecided.
       content:
         application/json:
           schema: {$ref: "#/components/schemas/Transaction"}
@@ -823,7 +824,7 @@ components:
         failed_branch_id: {type: string}
         stuck_after_decision:
           type: boolean
-          description: Only with the status 202, if the transaction is decided and stuck.
+          description: Only with the status 202, if the transaction is decided, and a stuck branch or a pending Cancel delays its settlement.
         branches:
           type: array
           items: {$ref: "#/components/schemas/BranchOutcome"}

@@ -7,6 +7,7 @@ import griffe
 # These members of exported classes have no underscore, because other modules of the SDK use them.
 # An entry also applies to subclasses.
 INTERNAL = {
+    "AlreadyConfirmed": "rejects_cancel",
     "Branch": "attempts_max delay_ms is_delivery result_type retry_for_ms",
     "Call": "encoded_try_result",
     "Delivery": "on_ack",

@@ -46,13 +46,18 @@ class UnknownBranch(RequestRefused):
 class AlreadyConfirmed(RequestRefused):
     """The transaction is already confirmed; a decision never changes.
 
-    A retried interactive transaction raises this error after the retention period, when the
-    coordinator has only the outcome and no Try results. The retry also raises it if one of its
-    calls has succeeded although the called service has not joined again. `Outcome.value` raises it
-    if the coordinator no longer has the value.
+    `cancel` raises this error if it is too late, as when the buyer has paid.
+
+    A retried interactive transaction raises it after the retention period, when the coordinator has
+    only the outcome and no Try results. The retry also raises it if one of its calls has succeeded
+    although the called service has not joined again. `Outcome.value` raises it if the coordinator
+    no longer has the value.
     """
 
     code = "ALREADY_CONFIRMED"
+    # Whether `cancel` has raised it. A route must not answer that with 410, which the client of a
+    # DELETE request would interpret as a success.
+    rejects_cancel = False
 
 
 class PayloadError(TrypactError):

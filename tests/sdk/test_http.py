@@ -30,6 +30,8 @@ AGAIN = {"Retry-After": "1"}
         (errors.XidConflict(), 422, {}),
         (errors.BranchConflict(), 422, {}),
         (errors.AlreadyConfirmed(), 410, {}),
+        (errors.AlreadyCancelled("secret"), 409, {}),
+        (errors.PivotSent("secret"), 409, {}),
         (errors.UnknownAction("no 'secret'"), 500, {}),
         (errors.CoordinatorFault("secret"), 500, {}),
         (errors.PayloadError("secret", "is a set"), 500, {}),

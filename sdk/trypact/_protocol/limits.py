@@ -66,7 +66,8 @@ RETRY_AFTER_MS_MAX = 3600 * 1000
 # After so many failed calls of an operation, the shortest delay of a RETRY answer grows by 10 ms
 # with each further failure, up to one second.
 FAST_RETRIES_MAX = 10
-# A Try without a retry budget cancels its transaction after this many failures of its handler.
+# A Try without a retry budget cancels its transaction after this many failures of its handler,
+# unless it has answered PENDING.
 TRY_HANDLER_FAILURES_MAX = 5
 # A larger difference between the clocks of a participant and the coordinator is logged.
 CLOCK_DIFFERENCE_MS_MAX = 1_000

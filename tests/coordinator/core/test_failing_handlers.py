@@ -3,7 +3,15 @@
 import pytest
 from msgspec.structs import replace
 from trypact._protocol.limits import TRY_HANDLER_FAILURES_MAX
-from trypact_coordinator.core.events import Answer, Answered, Ok, Retry, TimerFired, Unknown
+from trypact_coordinator.core.events import (
+    Answer,
+    Answered,
+    Ok,
+    Pending,
+    Retry,
+    TimerFired,
+    Unknown,
+)
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.step import begin, step
@@ -49,10 +57,17 @@ def test_try_is_given_up_at_the_fifth_failure_of_its_handler(kind: Kind):
         pytest.param(replace(STEP, pivot=True), [], id="pivot"),
         pytest.param(replace(STEP, kind=Kind.MESSAGE), [], id="message"),
         pytest.param(replace(STEP, kind=Kind.TCC), [Ok()], id="confirm"),
+        pytest.param(STEP, [RAISED, Pending()], id="a Try that has been pending"),
     ],
 )
 def test_default_budget_limits_no_other_call(branch: BranchSpec, first: list[Answer]):
     assert run(branch, [*first, *[RAISED] * 19, Ok()]).state is State.CONFIRMED
+
+
+def test_declared_budget_still_limits_a_try_that_has_been_pending():
+    answers: list[Answer] = [Pending(), RAISED, RAISED]
+
+    assert run(replace(STEP, attempts_max=2), answers).state is State.CANCELLING
 
 
 def test_cancel_is_never_given_up():

@@ -304,7 +304,7 @@ class Initiators:
         until: WaitUntil,
         rights: Rights = UNRESTRICTED,
     ) -> Transaction:
-        """Decide Cancel. Raises AlreadyConfirmed."""
+        """Decide Cancel. Raises AlreadyConfirmed and PivotSent."""
         check_size("reason", reason, REASON_BYTES_MAX)
         await self._authorize(xid, rights)
         new = await self._new_deliveries(xid, deliveries, rights)
@@ -351,12 +351,12 @@ class Initiators:
         return loaded
 
     async def wait(self, xid: str, until: WaitUntil, rights: Rights = UNRESTRICTED) -> Transaction:
-        """Return a transaction when it is decided, settled or stuck. Raises UnknownTransaction."""
+        """Return a transaction when it has reached `until`. Raises UnknownTransaction."""
         check_xid(xid)
         await self._authorize(xid, rights)
         tx = await self._driver.wait(xid, CONDITION_FOR[until])
         needs_settlement = until is WaitUntil.SETTLED or (
-            until is WaitUntil.OUTCOME and tx.decision is Decision.CONFIRM
+            until in (WaitUntil.OUTCOME, WaitUntil.PENDING) and tx.decision is Decision.CONFIRM
         )
         if needs_settlement and not tx.settled:
             with suppress(TimeoutError):
