@@ -84,7 +84,7 @@ type Request struct {
 	Xid string
 	// Name is the type of the transaction, such as "order".
 	Name string
-	// Branches lists the branches for [Client.Execute]. An interactive transaction starts without any.
+	// Branches lists the branches for [Client.Execute] or [Client.Start]. An interactive transaction has none.
 	Branches []Branch
 	// Requires names the participants or actions without which an interactive transaction must not commit, as
 	// [ActiveTransaction.Require] does. Nil is no declaration; an empty slice declares that none is needed.
@@ -154,22 +154,44 @@ type BranchOutcome struct {
 }
 
 // Result decodes the result of a branch's Try, and checks its numbers like those of a payload.
+// It returns an error for a Try that has not finished, such as a pending one.
 func (o *Outcome) Result(branchID string, into any) error {
 	for _, branch := range o.Branches {
-		if branch.ID == branchID {
-			return decode(branch.result, into)
+		if branch.ID != branchID {
+			continue
 		}
+		hasTry := branch.Kind == KindTCC || branch.Kind == KindSaga
+		if hasTry && (branch.State == BranchRegistered || branch.State == BranchTrying) {
+			return fmt.Errorf("trypact: the branch %q of %s has no result yet, "+
+				"because its Try has not finished", branchID, o.Xid)
+		}
+		return decode(branch.result, into)
 	}
 	return fmt.Errorf("trypact: %s has no branch %q", o.Xid, branchID)
 }
 
 // Execute runs a one-shot transaction. Without an error, the transaction is confirmed.
 func (c *Client) Execute(ctx context.Context, request Request) (*Outcome, error) {
+	return c.oneShot(ctx, "Execute", "", request)
+}
+
+// Start runs a one-shot transaction like [Client.Execute], but also returns once the transaction only
+// waits for pending Tries, such as a payment. The outcome then has [DecisionUndecided] and the results
+// of the finished Tries. Any other outcome is confirmed and settled.
+//
+// Use the order's own id as the xid, and not one from [Client.Attempt], with which a duplicate request
+// would order again after [Client.Cancel]. A coordinator older than 0.8.0 rejects the request with the
+// code INVALID_ARGUMENT.
+func (c *Client) Start(ctx context.Context, request Request) (*Outcome, error) {
+	return c.oneShot(ctx, "Start", "?until=pending", request)
+}
+
+func (c *Client) oneShot(ctx context.Context, caller, query string, request Request) (*Outcome, error) {
 	if len(request.Branches) == 0 {
-		return nil, errors.New("trypact: Execute needs at least one branch")
+		return nil, fmt.Errorf("trypact: %s needs at least one branch", caller)
 	}
 	if request.Requires != nil {
-		return nil, errors.New("trypact: Execute takes no Requires, because it runs all its branches")
+		return nil, fmt.Errorf("trypact: %s takes no Requires, because it runs all its branches", caller)
 	}
 	ctx, err := request.context(ctx)
 	if err != nil {
@@ -179,7 +201,35 @@ func (c *Client) Execute(ctx context.Context, request Request) (*Outcome, error)
 	if err != nil {
 		return nil, err
 	}
-	return c.outcome(ctx, http.MethodPut, orNewXid(request.Xid), "", body)
+	return c.outcome(ctx, http.MethodPut, orNewXid(request.Xid), query, body)
+}
+
+// Cancel cancels an undecided transaction, as when a buyer withdraws an unpaid order. It returns as
+// soon as the decision is durable, when the Cancels may still run. It is idempotent, and an xid that
+// has not started yet can never start afterwards.
+//
+// If it is too late, Cancel returns a [RequestRefusedError] with the code ALREADY_CONFIRMED, or with
+// PIVOT_SENT if only the pivot's answer can decide. The code is NOT_ALLOWED for the transaction of
+// another owner.
+func (c *Client) Cancel(ctx context.Context, xid, reason string) (*Outcome, error) {
+	return c.outcome(ctx, http.MethodPost, xid, "/rollback", map[string]any{"reason": shorten(reason)})
+}
+
+// CancelDelivery cancels a message or notice that has a Delay. It returns true if the delivery will
+// never be sent, and false if it is due or may have been sent. It is idempotent. Before the decision,
+// it returns a [RequestRefusedError] with the code NOT_DECIDED.
+func (c *Client) CancelDelivery(ctx context.Context, xid, branchID string) (bool, error) {
+	body, err := c.send(ctx, http.MethodPost, xid, branchPath(branchID)+"/cancel", struct{}{}, "cancelled")
+	if err != nil {
+		return false, err
+	}
+	var answer struct {
+		Cancelled bool `json:"cancelled"`
+	}
+	if err := json.Unmarshal(body, &answer); err != nil {
+		return false, malformed(xid, err)
+	}
+	return answer.Cancelled, nil
 }
 
 // Get returns the state of a transaction.
@@ -272,9 +322,13 @@ func (c *Client) outcome(
 	}
 	var state wireState
 	if err := json.Unmarshal(body, &state); err != nil {
-		return nil, &OutcomeUnknownError{Xid: xid, Reason: "the response is malformed: " + err.Error()}
+		return nil, malformed(xid, err)
 	}
 	return state.toOutcome(), nil
+}
+
+func malformed(xid string, err error) error {
+	return &OutcomeUnknownError{Xid: xid, Reason: "the response is malformed: " + err.Error()}
 }
 
 // protocolRevision makes a coordinator reject the requests that it could misunderstand.

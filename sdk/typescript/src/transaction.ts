@@ -75,6 +75,11 @@ export interface Outcome {
   /** The branch whose failure has cancelled the transaction; otherwise empty. */
   failedBranchId: string;
   branches: BranchOutcome[];
+  /**
+   * Returns the result of a branch's Try. Throws a `TypeError` for an unknown id, and for a Try that
+   * has not finished, such as a pending one.
+   */
+  result(branchId: string): unknown;
 }
 
 /** The state and the result of a branch. */
@@ -161,7 +166,7 @@ export function verbOf({ action, topic }: Branch): string {
 
 /** @internal */
 export function decodeOutcome(wire: WireOutcome): Outcome {
-  const outcome = {
+  const outcome: Outcome = {
     xid: wire.xid,
     name: wire.name,
     state: wire.state,
@@ -170,7 +175,10 @@ export function decodeOutcome(wire: WireOutcome): Outcome {
     refusedBranchId: wire.refused_branch_id,
     failedBranchId: wire.failed_branch_id,
     branches: wire.branches.map(decodeBranchOutcome),
+    result: (branchId: string) => resultOf(outcome, branchId),
   };
+  // An outcome stays plain data for `structuredClone`, loggers and comparisons in tests.
+  Object.defineProperty(outcome, "result", { enumerable: false });
   return rejectOldNames(outcome, {
     refused_branch_id: "refusedBranchId",
     failed_branch_id: "failedBranchId",
@@ -185,6 +193,17 @@ export function isDelivery({ topic, kind }: Branch): boolean {
 /** Returns "seats" for "seats.book". @internal */
 export function participantOf(action: string): string {
   return action.split(".")[0]!;
+}
+
+function resultOf({ xid, branches }: Outcome, branchId: string): unknown {
+  const branch = branches.find(({ id }) => id === branchId);
+  if (!branch) throw new TypeError(`trypact: ${xid} has no branch ${branchId}`);
+  if (!isDelivery(branch) && (branch.state === "registered" || branch.state === "trying")) {
+    throw new TypeError(
+      `trypact: the branch ${branchId} of ${xid} has no result yet, because its Try has not finished`,
+    );
+  }
+  return branch.result;
 }
 
 function decodeBranchOutcome(wire: WireOutcome["branches"][number]): BranchOutcome {

@@ -215,7 +215,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   }
 
   synchronized Map<String, String> headersOf(String callId) {
-    start();
+    ensureStarted();
     var headers = new HashMap<>(Map.of(XID, xid, CALL, callId, RUN, runId));
     if (!secret.isEmpty()) {
       headers.put(SECRET, secretOf(callId));
@@ -309,7 +309,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   }
 
   /** Makes sure that the coordinator has the transaction. */
-  abstract void start();
+  abstract void ensureStarted();
 
   abstract JsonNode sendTry(String path, ObjectNode body);
 

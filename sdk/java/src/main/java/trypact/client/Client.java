@@ -214,6 +214,41 @@ public final class Client extends ClientLink.Holder {
   }
 
   /**
+   * Cancels an undecided transaction, as when a buyer withdraws an unpaid order. It is idempotent,
+   * and an xid that has not started yet can never start afterwards.
+   *
+   * @param reason the explanation for operators, and for {@link Outcome#reason}; may be null
+   * @return the outcome, as soon as the Cancel decision is durable. The Cancels may still run.
+   * @throws RequestRefused if it is too late: ALREADY_CONFIRMED if the decision is Confirm, and
+   *     PIVOT_SENT if only the pivot's answer can decide
+   * @throws RequestRefused NOT_ALLOWED if the transaction has another owner
+   * @throws OutcomeUnknown if the transaction may be cancelled; retry
+   */
+  public Outcome cancel(String xid, String reason) {
+    rejectNull("xid", xid);
+    String text = CoordinatorHttp.shorten(Objects.toString(reason, ""));
+    var body = Json.MAPPER.createObjectNode().put("reason", text);
+    return new Outcome(
+        coordinator.sendWithRetries("POST", xid, "/rollback", body, "xid"), payloads);
+  }
+
+  /**
+   * Cancels a message or notice that has a {@link Branch#delay}. It is idempotent.
+   *
+   * @return true if the delivery will never be sent, and false if it is due or may have been sent
+   * @throws RequestRefused NOT_DECIDED if the transaction has no decision yet
+   * @throws OutcomeUnknown if the delivery may be cancelled; retry
+   */
+  public boolean cancelDelivery(String xid, String branchId) {
+    rejectNull("xid", xid);
+    rejectNull("branchId", branchId);
+    String path = "/branches/" + CoordinatorHttp.escape(branchId) + "/cancel";
+    var body = Json.MAPPER.createObjectNode();
+    var answer = coordinator.sendWithRetries("POST", xid, path, body, "cancelled");
+    return answer.get("cancelled").asBoolean();
+  }
+
+  /**
    * Returns the xid for an idempotency key whose operation may be retried after a Cancel: the first
    * of {@code key}, {@code key~2}, {@code key~3} and so on that is not cancelled. So at most one
    * attempt is confirmed.

@@ -49,6 +49,8 @@ record CoordinatorHttp(
           "XID_CONFLICT",
           "BRANCH_CONFLICT",
           "ALREADY_CONFIRMED",
+          "PIVOT_SENT",
+          "NOT_DECIDED",
           "CALL_NOT_JOINED",
           "PARTICIPANT_MISSING");
 

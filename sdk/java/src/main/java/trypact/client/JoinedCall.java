@@ -175,7 +175,7 @@ final class JoinedCall extends ActiveTransaction {
   }
 
   @Override
-  void start() {}
+  void ensureStarted() {}
 
   @Override
   void checkTry(Branch branch) {

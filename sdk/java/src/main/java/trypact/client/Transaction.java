@@ -13,7 +13,10 @@ import trypact.internal.Durations;
 import trypact.internal.Json;
 import trypact.internal.Span;
 
-/** A transaction of an initiator: one-shot with {@link #execute}, interactive with {@link #run}. */
+/**
+ * A transaction of an initiator: one-shot with {@link #execute} or {@link #start}, interactive with
+ * {@link #run}.
+ */
 public final class Transaction extends ActiveTransaction implements AutoCloseable {
   /** Code with a value. */
   @FunctionalInterface
@@ -219,17 +222,38 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
    * @throws IllegalStateException inside a writable Spring transaction; see {@link #independent}
    */
   public Outcome execute(Branch... branches) {
+    return oneShot("execute", "", branches);
+  }
+
+  /**
+   * Runs the branches like {@link #execute}, and throws the same exceptions, but also returns once
+   * the transaction only waits for pending Tries, such as a payment.
+   *
+   * <p>Use the order's own id as the xid, and not one from {@link Client#attempt}, with which a
+   * duplicate request would order again after {@link Client#cancel}.
+   *
+   * @return the outcome with the results of the finished Tries. Its decision is {@code UNDECIDED}
+   *     while a Try is pending; otherwise the transaction is confirmed and settled.
+   * @throws RequestRefused INVALID_ARGUMENT if the coordinator is older than 0.8.0
+   */
+  public Outcome start(Branch... branches) {
+    return oneShot("start", "?until=pending", branches);
+  }
+
+  private Outcome oneShot(String method, String query, Branch[] branches) {
     if (branches.length == 0) {
-      throw new IllegalArgumentException("execute needs at least one branch");
+      throw new IllegalArgumentException(method + " needs at least one branch");
     }
     if (!isEmpty()) {
       throw new IllegalArgumentException(
-          "execute cannot follow add or a propagating call; pass all branches to execute, or call"
-              + " commit instead");
+          "%1$s cannot follow add or a propagating call; pass all branches to %1$s, or call commit"
+                  .formatted(method)
+              + " instead");
     }
     if (isDeclared()) {
       throw new IllegalStateException(
-          "requires applies only to a block, because execute has all its branches; remove it");
+          "requires applies only to a block, because %s has all its branches; remove it"
+              .formatted(method));
     }
     rejectLocalTransaction();
     if (!Arrays.stream(branches).allMatch(Branch::isDelivery)) {
@@ -239,7 +263,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     rejectNesting();
     ObjectNode body = options.deepCopy().putPOJO("branches", fields);
     startSpan();
-    return decide(() -> put("", body, "xid"));
+    return decide(() -> put(query, body, "xid"));
   }
 
   /**
@@ -288,7 +312,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       preventCommit("the block has no branch; " + DECLARE);
     }
     ObjectNode body = completedWork().putPOJO("deliveries", deliveries);
-    start();
+    ensureStarted();
     markEnding();
     try {
       return decide(
@@ -366,7 +390,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   @Override
-  synchronized void start() {
+  synchronized void ensureStarted() {
     if (!isStarted) {
       begin(options);
     }

@@ -7,16 +7,20 @@ import trypact.internal.Span;
 /** How a transaction has ended for its initiator: the tag {@code outcome} of its span. */
 enum TransactionResult {
   CONFIRMED,
+  PENDING,
   REFUSED,
   FAILED,
   CANCELLED,
   UNKNOWN,
   ERROR;
 
-  /** Classifies the coordinator's answer to an execute, a commit or a rollback. */
+  /** Classifies the coordinator's answer to an execute, a start, a commit or a rollback. */
   static TransactionResult ofAnswer(JsonNode answer) {
     if (answer.path("decision").asText().equals("confirm")) {
       return CONFIRMED;
+    }
+    if (answer.path("decision").asText().equals("undecided")) {
+      return PENDING;
     }
     if (!answer.path("failed_branch_id").asText().isEmpty()) {
       return FAILED;
