@@ -241,9 +241,9 @@ func (c *Client) Get(ctx context.Context, xid string) (*Outcome, error) {
 // first of key, key~2, key~3 and so on that is not cancelled. So at most one attempt is confirmed.
 //
 // Before it returns the xid of a new attempt, it waits for the Cancels of the previous one, which
-// could otherwise undo the new attempt's work. If a Cancel is stuck, or the context ends first, it
-// returns a [RequestRefusedError] with the code PARTICIPANT_UNAVAILABLE and the previous xid. Retry
-// later. A key that is empty or ends in ~NUMBER is refused with the code INVALID_ARGUMENT.
+// could otherwise undo the new attempt's work. If a Cancel is stuck or pending, or the context ends
+// first, it returns a [RequestRefusedError] with the code PARTICIPANT_UNAVAILABLE and the previous
+// xid. Retry later. A key that is empty or ends in ~NUMBER is refused with INVALID_ARGUMENT.
 func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
 	if err := checkKey(key); err != nil {
 		return "", err
@@ -292,7 +292,7 @@ func (c *Client) awaitCancels(ctx context.Context, xid string) error {
 		Xid:  xid,
 		Code: "PARTICIPANT_UNAVAILABLE",
 		Detail: fmt.Sprintf("the previous attempt %s is still being cancelled, so no new attempt was "+
-			"started; retry later, or see `trypact tx explain %[1]s` (%s)", xid, unknown.Reason),
+			"started (%s); retry later, or see `trypact tx explain %[1]s`", xid, unknown.Reason),
 	}
 }
 
@@ -334,8 +334,11 @@ func malformed(xid string, err error) error {
 // protocolRevision makes a coordinator reject the requests that it could misunderstand.
 const protocolRevision = "1"
 
-// errStuck ends the retries of a request, because the settlement may need an operator.
-var errStuck = errors.New("the transaction is decided, but stuck and not settled")
+// These errors end the retries of a request, because the settlement may need an operator or a slow refund.
+var (
+	errStuck            = errors.New("the transaction is decided, but stuck and not settled")
+	errCancelUnfinished = errors.New("a Cancel is stuck or pending")
+)
 
 // send retries a request until its outcome is known. The body of a success has the field `field`.
 func (c *Client) send(
@@ -364,7 +367,7 @@ func (c *Client) send(
 		switch {
 		case err == nil:
 			return body, nil
-		case errors.Is(err, errStuck):
+		case errors.Is(err, errStuck), errors.Is(err, errCancelUnfinished):
 			return nil, unknown(err)
 		// Waiting for a participant that is down would hold the reservations of other branches.
 		case problem == nil, problem.status >= 500 && problem.outcome == nil &&
@@ -469,6 +472,9 @@ func (c *Client) attempt(
 	switch {
 	case response.StatusCode == http.StatusAccepted:
 		if json.Unmarshal(body, &fields) == nil && string(fields["stuck_after_decision"]) == "true" {
+			if string(fields["decision"]) == `"cancel"` {
+				return nil, 0, errCancelUnfinished
+			}
 			return nil, 0, errStuck
 		}
 		return nil, retryAfter, errors.New("the transaction is still open")

@@ -258,7 +258,7 @@ public final class Client extends ClientLink.Holder {
    *
    * @throws RequestRefused INVALID_ARGUMENT if the key is null, empty or ends in {@code ~NUMBER}
    * @throws RequestRefused PARTICIPANT_UNAVAILABLE, with the previous xid, if a Cancel is stuck or
-   *     has not finished within the client's request timeout. Retry later.
+   *     pending, or has not finished within the client's request timeout. Retry later.
    */
   public String attempt(String key) {
     rejectNull("the idempotency key", key);
@@ -312,10 +312,12 @@ public final class Client extends ClientLink.Holder {
       coordinator.sendWithRetries("POST", xid, "/rollback?until=settled", body, "xid");
     } catch (OutcomeUnknown unknown) {
       String detail =
-          "the previous attempt %1$s is still being cancelled, so no new attempt was started;"
-              + " retry later, or see `trypact tx explain %1$s`";
-      var error = new RequestRefused(xid, "PARTICIPANT_UNAVAILABLE", detail.formatted(xid));
-      error.initCause(unknown.getCause());
+          "the previous attempt %1$s is still being cancelled, so no new attempt was started"
+              + " (%2$s); retry later, or see `trypact tx explain %1$s`";
+      Throwable cause = unknown.getCause();
+      String why = Objects.toString(cause.getMessage(), cause.toString());
+      var error = new RequestRefused(xid, "PARTICIPANT_UNAVAILABLE", detail.formatted(xid, why));
+      error.initCause(cause);
       throw error;
     }
   }

@@ -106,10 +106,14 @@ record CoordinatorHttp(
           if (status == 200 && answer.body().has(expected)) {
             return answer.body();
           }
-          // The settlement may need an operator, so a retry would only delay the caller.
+          // The settlement may need an operator or a slow refund, so a retry would only delay the
+          // caller.
           if (status == 202 && answer.body().path("stuck_after_decision").asBoolean()) {
-            var stuck = new IOException("the transaction is decided, but stuck and not settled");
-            throw new OutcomeUnknown(xid, url, stuck);
+            String why =
+                answer.body().path("decision").asText().equals("cancel")
+                    ? "a Cancel is stuck or pending"
+                    : "the transaction is decided, but stuck and not settled";
+            throw new OutcomeUnknown(xid, url, new IOException(why));
           }
           if (status < 400 || !answer.body().has("code")) {
             throw new IOException("status " + status + " without a final answer");
