@@ -22,7 +22,7 @@ interface Step {
   foreign?: boolean;
   participant: string;
   copy?: boolean;
-  via?: "entry";
+  via?: "entry" | "start";
   steps?: Step[];
   basket: number;
   ignore?: boolean;
@@ -99,7 +99,7 @@ const actions = {
   },
   call,
   require: async (step: Step, tx: Transaction) => tx.require(step.participant),
-  nest: (step: Step) => client.execute("inner", [step.branch]),
+  nest: (step: Step) => client[step.via === "start" ? "start" : "execute"]("inner", [step.branch]),
   order,
   pause: async (step: Step) => void (await fetch(step.url)),
   fail: () => Promise.reject(new Error("the script has failed")),
@@ -124,10 +124,17 @@ function withOptionNames(key: string, value: any): unknown {
 }
 
 async function run(request: IncomingMessage): Promise<unknown> {
-  const { key, get, start, steps, after } = JSON.parse(await text(request), withOptionNames);
+  const script = JSON.parse(await text(request), withOptionNames);
+  const { key, get, cancel, undeliver, read, start, steps, after } = script;
   if (request.url === "/join") return client.join(request, (tx) => perform(steps, tx));
   if (get) return client.get(get).then(({ decision, reason }) => [decision, reason]);
+  if (cancel) return client.cancel(cancel, script.reason).then((it) => [it.decision, it.reason]);
+  if (undeliver) return [await client.cancelDelivery(key, undeliver)];
   const { name, branches, ...fields } = start;
+  if (read) {
+    const outcome = await client.start(name, branches, { ...fields, xid: key });
+    return [outcome.decision, outcome.state, outcome.result(read)];
+  }
   const { traceparent } = request.headers;
   const options = { ...fields, xid: await client.attempt(key), traceparent };
   if (branches) return client.execute(name, branches, options).then(() => null);

@@ -237,6 +237,9 @@ def test_java_library_reports_to_micrometer(
         check_transaction_names_are_limited(store)
         check_concurrent_orders_keep_their_traces(store)
         check_broken_observation_handler_changes_no_outcome(store)
+        # This check is the last, because its Try stays pending and may be called again.
+        assert service.get(f"/buy?form=start&name=order&sku={stock.add_item()}&then=wait")
+        assert store.counts()["transaction pending order"] == 1
 
 
 @pytest.mark.soak

@@ -22,16 +22,21 @@ import (
 
 type step struct {
 	Do, URL, ID, Via, Participant string
-	Branch                        trypact.Branch
+	Branch                        branch
 	Steps                         json.RawMessage
 	Basket                        int
 	Ignore, Outside, Copy         bool
 	Optional, Thread, Foreign     bool
 }
 
+type branch struct {
+	trypact.Branch
+	DelayMs int64 `json:"delay_ms"`
+}
+
 type script struct {
-	Key, Get string
-	Start    struct {
+	Key, Get, Cancel, Reason, Undeliver, Read string
+	Start                                     struct {
 		trypact.Request
 		TimeoutMs int64 `json:"timeout_ms"`
 	}
@@ -49,9 +54,29 @@ func initiate(r *http.Request, s script) (result any, err error) {
 		found := must(client.Get(ctx, s.Get))
 		return []any{found.Decision, found.Reason}, nil
 	}
+	if s.Cancel != "" {
+		cancelled, err := client.Cancel(ctx, s.Cancel, s.Reason)
+		if err != nil {
+			return nil, err
+		}
+		return []any{cancelled.Decision, cancelled.Reason}, nil
+	}
+	if s.Undeliver != "" {
+		isCancelled, err := client.CancelDelivery(ctx, s.Key, s.Undeliver)
+		return []any{isCancelled}, err
+	}
 	request := s.Start.Request
 	request.Timeout = time.Duration(s.Start.TimeoutMs) * time.Millisecond
 	request.TraceParent = r.Header.Get("traceparent")
+	if s.Read != "" {
+		request.Xid = s.Key
+		outcome, err := client.Start(ctx, request)
+		if err != nil {
+			return nil, err
+		}
+		err = outcome.Result(s.Read, &result)
+		return []any{outcome.Decision, outcome.State, result}, err
+	}
 	if request.Xid, err = client.Attempt(ctx, s.Key); err != nil {
 		return nil, err
 	}
@@ -87,18 +112,23 @@ func perform(
 		var err error
 		switch s.Do {
 		case "try":
-			err = tx.Try(ctx, s.Branch, &results[index])
+			err = tx.Try(ctx, s.Branch.Branch, &results[index])
 		case "send":
 			payload := s.Branch.Payload
 			s.Branch.Payload = &payload
-			err = own.Send(ctx, s.Branch)
+			s.Branch.Delay = time.Duration(s.Branch.DelayMs) * time.Millisecond
+			err = own.Send(ctx, s.Branch.Branch)
 			payload = "changed later"
 		case "call":
 			results[index], err = call(ctx, s)
 		case "require":
 			err = tx.Require(s.Participant)
 		case "nest":
-			_, err = client.Execute(ctx, trypact.Request{Name: "inner", Branches: []trypact.Branch{s.Branch}})
+			run := client.Execute
+			if s.Via == "start" {
+				run = client.Start
+			}
+			_, err = run(ctx, trypact.Request{Name: "inner", Branches: []trypact.Branch{s.Branch.Branch}})
 		case "order":
 			err = order(ctx, tx.Xid, s)
 		case "pause":

@@ -55,15 +55,23 @@ def run() -> Any:
     if "get" in script:
         found = client.get(script["get"])
         return [str(found.decision), found.reason]
+    if "cancel" in script:
+        cancelled = client.cancel(script["cancel"], script["reason"])
+        return [str(cancelled.decision), cancelled.reason]
+    if "undeliver" in script:
+        return [client.cancel_delivery(script["key"], script["undeliver"])]
     start = script["start"]
     options = {
-        "xid": client.attempt(script["key"]).xid,
+        "xid": script["key"] if "read" in script else client.attempt(script["key"]).xid,
         "timeout": start["timeout_ms"] / 1000,
         "labels": start.get("labels"),
         "trace_parent": flask.request.headers.get("traceparent", ""),
     }
     if "branches" in start:
         branches = [getattr(trypact, each.pop("kind"))(**each) for each in start["branches"]]
+        if "read" in script:
+            outcome = client.execute(start["name"], branches, wait_until="pending", **options)
+            return [str(outcome.decision), str(outcome.state), outcome.result(script["read"])]
         client.execute(start["name"], branches, **options)
         return "null"
     with client.transaction(start["name"], requires=start.get("requires"), **options) as tx:
@@ -96,9 +104,12 @@ def receive() -> Any:
     return [is_new]
 
 
-@app.post("/cancel")
-def cancel_delivery() -> Any:
-    return [client.cancel_delivery(*flask.request.get_json())]
+@app.post("/complete")
+def complete() -> Any:
+    """Complete a pending operation of the wallet, as a provider's webhook does."""
+    xid, branch_id, operation = flask.request.get_json()
+    wallet.completer(client).run(xid, branch_id, operation, lambda connection: None)
+    return []
 
 
 def join_over_grpc(steps: bytes, context: Any) -> bytes:
@@ -134,7 +145,8 @@ def perform_step(tx: Any, step: Any) -> Any:
         case "try":
             return tx.try_(**step["branch"])
         case "send":
-            getattr(tx, step["branch"].pop("kind"))(**step["branch"])
+            delay = step["branch"].pop("delay_ms", 0) / 1000
+            getattr(tx, step["branch"].pop("kind"))(**step["branch"], delay=delay)
         case "require":
             tx.require(step["participant"])
         case "call" if step.get("thread"):
@@ -255,6 +267,17 @@ class Pay:
         record(call, connection, str(call.operation))
 
     cancel = confirm
+
+
+@wallet.saga("charge")
+class Charge:
+    """A payment that waits for its webhook. With the branch id `refund`, its Cancel waits instead."""
+
+    def try_(self, call: trypact.Call[Any], connection: Any) -> Any:
+        return None if call.branch_id == "refund" else trypact.PENDING
+
+    def cancel(self, call: trypact.Call[Any], connection: Any) -> Any:
+        return trypact.PENDING if call.branch_id == "refund" else None
 
 
 @wallet.message("note")

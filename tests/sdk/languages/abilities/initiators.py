@@ -1,8 +1,9 @@
 """A service in each language that runs scripts as an initiator, or in the transaction of a caller.
 
-`POST /run` takes the fields of `script`, or `get` with an xid. `POST /join` takes `steps`. Both
-respond with the result of each step, or with the status 409 and the error. The functions below
-describe the steps; a step with `ignore` continues after an error.
+`POST /run` takes the fields of `script`, `starting` or `cancelling`; or `get` with an xid; or `key`
+and `undeliver` with the id of a delayed message. `POST /join` takes `steps`. Both respond with the
+result of each step, or with the status 409 and the error. The functions below describe the steps;
+a step with `ignore` continues after an error.
 
 Each service is also the participant `shop`, whose message `settle` applies the decision to an
 order, and whose saga step `relay` makes a propagating call and refuses with its error. With the
@@ -67,6 +68,24 @@ def script(*steps: Step, after: tuple[Step, ...] = (), **start: object) -> dict[
     if "branches" in start or start["requires"] is None:
         del start["requires"]
     return {"key": f"key-{next(_keys)}", "start": start, "steps": steps, "after": after}
+
+
+def starting(*branches: object, read: str = "pay") -> dict[str, Any]:
+    """Return a call of `start` with the xid `key`.
+
+    The response has the decision, the state, and the result of the branch `read`.
+    """
+    return script(branches=branches) | {"read": read}
+
+
+def cancelling(xid: str, reason: str = "withdrawn") -> dict[str, Any]:
+    """Return a call of `cancel`, whose response has the decision and the reason."""
+    return {"cancel": xid, "reason": reason}
+
+
+def charge(**fields: object) -> dict[str, Any]:
+    """Return a saga step whose Try is pending, or with the id `refund` its Cancel."""
+    return {"action": "wallet.charge", "kind": "saga", "payload": 5, **fields}
 
 
 def pay(cents: int = 5, **fields: object) -> Step:
@@ -224,7 +243,9 @@ class Initiator(Service):
     def __init__(self, system: "System", column: str, name: str) -> None:
         self.system, self.column, self.name, self.grpc = system, column, name, free_address()
         self.token_file = system.folder / name
-        self.token_file.write_text(system.cli("token", "create", name, "--scope", "initiator"))
+        # The peer reports the completions of the wallet.
+        scopes = ["--scope=initiator", *["--scope=participant:wallet"] * (name == "peer")]
+        self.token_file.write_text(system.cli("token", "create", name, *scopes))
         variables = (f"TRYPACT_URL={system.url}", f"TRYPACT_TOKEN_FILE={self.token_file}")
         super().__init__(["env", *variables, *self._command_of(column)], system.database_url)
         self.is_grpc = column == "Python, gRPC"
@@ -276,7 +297,8 @@ class System:
         stack.callback(coordinator.kill)
         self.gate = self.start_gate()
         self.peer = self.start("Python, HTTP", "peer")
-        self.add("wallet", f"{self.peer.url}/wallet", "pay:tcc", "note:message,notice")
+        actions = "pay:tcc", "charge:saga", "note:message,notice"
+        self.add("wallet", f"{self.peer.url}/wallet", *actions)
         self.add("down", f"http://{free_address()}/trypact", "pay:tcc")
         # The coordinator notices an outage only after a call, so this saves a scenario's wait.
         self._threads.submit(self.peer.run, script(pay(action="down.pay"), timeout_ms=500))
@@ -324,6 +346,11 @@ class System:
         token = {"authorization": f"Bearer {initiator.token_file.read_text().strip()}"}
         response = self.http.post(f"{self.url}/v1/transactions/{xid}/rollback", headers=token)
         assert response.status_code in (200, 409), response.text
+
+    def complete(self, xid: str, branch_id: str, operation: str) -> None:
+        """Complete a pending operation of the wallet."""
+        error = self.peer.post("/complete", [xid, branch_id, operation])
+        assert not error, error
 
     def rows(self, xid: str, least: int = 0) -> dict[str, str]:
         """Return the status of the order, and of each branch of the wallet, once they are final."""

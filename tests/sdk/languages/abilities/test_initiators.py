@@ -16,6 +16,8 @@ from tests.sdk.languages.abilities.initiators import (
     Step,
     System,
     call,
+    cancelling,
+    charge,
     ignoring,
     order,
     pay,
@@ -23,6 +25,7 @@ from tests.sdk.languages.abilities.initiators import (
     run_system,
     script,
     send,
+    starting,
 )
 from tests.sdk.languages.abilities.table import read_table
 from tests.support.language_services import TOOL_SECONDS_MAX
@@ -71,6 +74,53 @@ def one_shot(system: System, service: Initiator) -> None:
     check(service, script(branches=[pay(-1, kind="tcc")["branch"]]), "no_money", {})
 
 
+@ability("an order that is paid later returns before its payment")
+def paid_later(system: System, service: Initiator) -> None:
+    hold, last = (
+        pay(7, kind="tcc")["branch"],
+        pay(id="last", kind="tcc", after=["charge"])["branch"],
+    )
+    placed = starting(hold, charge(after=["pay"]), last)
+    for _ in range(2):
+        assert service.run(placed) == ["undecided", "trying", 7]
+    if not service.column.startswith("Python"):
+        for unfinished in "charge", "last":
+            assert "has no result yet" in service.run(placed | {"read": unfinished})
+    system.complete(placed["key"], "charge", "try")
+    check(service, placed, ["confirm", "confirmed", 7], {"pay": "confirm", "last": "confirm"})
+    check(service, starting(hold), ["confirm", "confirmed", 7], {"pay": "confirm"})
+    sold_out = starting(pay(-1, kind="tcc")["branch"], charge(after=["pay"]))
+    for _ in range(2):
+        check(service, sold_out, "no_money", {})
+
+
+@ability("`cancel` withdraws an undecided transaction")
+def withdrawal(system: System, service: Initiator) -> None:
+    hold, undecided = pay(kind="tcc")["branch"], ["undecided", "trying", 5]
+    placed = starting(hold, charge(after=["pay"]))
+    assert service.run(placed) == undecided
+    assert "NOT_ALLOWED" in system.peer.run(cancelling(placed["key"]))
+    foreign = starting(hold, charge(after=["pay"]))
+    assert system.peer.run(foreign) == undecided
+    assert "NOT_ALLOWED" in service.run(cancelling(foreign["key"]))
+    assert system.peer.run({"get": foreign["key"]})[0] == "undecided"
+    for reason in "withdrawn", "too long " * 1000:
+        assert service.run(cancelling(placed["key"], reason)) == ["cancel", "withdrawn"]
+    check(service, placed, "withdrawn", {"pay": "cancel"})
+
+    overtaken = starting(hold)
+    assert service.run(cancelling(overtaken["key"]))[0] == "cancel"
+    code = "ALREADY_CANCELLED" if service.column.startswith("Python") else "TRANSACTION_CANCELLED"
+    check(service, overtaken, code, {})
+
+    paid = starting(hold)
+    assert service.run(paid)[0] == "confirm"
+    assert "ALREADY_CONFIRMED" in service.run(cancelling(paid["key"]))
+    pivoted = starting(hold, charge(pivot=True, after=["pay"]))
+    assert service.run(pivoted) == undecided
+    assert "PIVOT_SENT" in service.run(cancelling(pivoted["key"]))
+
+
 @ability("interactive transactions, which roll back after an error")
 def interactive(system: System, service: Initiator) -> None:
     check(service, script(pay(1), pay(2, id="b")), [1, 2], {"pay": "confirm", "b": "confirm"})
@@ -108,6 +158,19 @@ def attempts_in_turn(system: System, service: Initiator) -> None:
     assert f"the previous attempt {stuck['key']} is still being cancelled" in error
     assert system.rows(stuck["key"] + "~2") == {}
 
+    refunded = script(
+        branches=[charge(id="refund"), pay(-1, kind="tcc", after=["refund"])["branch"]]
+    )
+    assert "no_money" in service.run(refunded)
+    again = script(pay()) | {"key": refunded["key"]}
+    error = service.run(again)
+    assert "PARTICIPANT_UNAVAILABLE" in error
+    if not service.column.startswith("Python"):
+        # At its deadline, a library would report another cause.
+        assert "a Cancel is stuck or pending" in error
+    system.complete(refunded["key"], "refund", "cancel")
+    assert service.run(again) == [5]
+
 
 @ability("messages and notices, also after a Cancel")
 def deliveries(system: System, service: Initiator) -> None:
@@ -141,6 +204,7 @@ def stored_deliveries(system: System, service: Initiator) -> None:
 def nesting(system: System, service: Initiator) -> None:
     inner = pay() | {"do": "nest"}
     check(service, script(pay(), inner), "already runs in", {"pay": "cancel"})
+    check(service, script(pay(), inner | {"via": "start"}), "already runs in", {"pay": "cancel"})
     check(system.peer, script(call(service.join, inner)), "already runs in", {})
 
 
@@ -152,9 +216,12 @@ def messaging(system: System, service: Initiator) -> None:
 
 @ability("cancellation of a delayed message")
 def delayed_message(system: System, service: Initiator) -> None:
-    body = script(send(delay=600))
-    assert service.run(body) == [None]
-    assert service.post("/cancel", [body["key"], "note"]) == [True]
+    body = script(send(id="timer", delay_ms=600_000), send(delay_ms=1))
+    check(service, body, [None, None], {"note": "confirm"})
+    for _ in range(2):
+        assert service.run({"key": body["key"], "undeliver": "timer"}) == [True]
+    assert service.run({"key": body["key"], "undeliver": "note"}) == [False]
+    assert "UNKNOWN_BRANCH" in service.run({"key": body["key"], "undeliver": "missing"})
 
 
 @ability("a timeout, labels and `get`")

@@ -46,6 +46,7 @@ class Routes {
   private void place(Transaction order, String form, Store.Line line) {
     switch (form) {
       case "execute" -> order.execute(Branch.tcc("store.reserve", line));
+      case "start" -> order.start(Branch.tcc("store.reserve", line));
       case "block" -> order.run(tx -> reserve(tx, line));
       case "thread" ->
           order.run(

@@ -18,7 +18,7 @@ import trypact.spring.ParticipantConfigurer;
 public class Store {
   static final Log LOG = LogFactory.getLog(Store.class);
 
-  /** The Try refuses if {@code then} is "refuse", and fails if it is "raise". */
+  /** The Try refuses if {@code then} is "refuse", fails for "raise", and is pending for "wait". */
   public record Line(String sku, String then) {}
 
   private final JdbcTemplate db;
@@ -54,6 +54,7 @@ public class Store {
   private Call.Answer hold(Call<Line> call) {
     return switch (call.payload().then()) {
       case "refuse" -> call.refuse("SOLD_OUT");
+      case "wait" -> call.pending();
       case "raise" -> throw new ArithmeticException("a bug");
       default -> update(call, "try", "free = free - 2, held = held + 2");
     };

@@ -199,10 +199,18 @@ public class Initiator implements WebMvcConfigurer {
       var found = CLIENT.get(script.get("get").asText());
       return List.of(found.decision(), found.reason());
     }
+    if (script.has("cancel")) {
+      var cancelled = CLIENT.cancel(script.get("cancel").asText(), script.get("reason").asText());
+      return List.of(cancelled.decision(), cancelled.reason());
+    }
+    String key = script.get("key").asText();
+    if (script.has("undeliver")) {
+      return List.of(CLIENT.cancelDelivery(key, script.get("undeliver").asText()));
+    }
     JsonNode start = script.get("start");
     var transaction =
         CLIENT
-            .transaction(start.get("name").asText(), CLIENT.attempt(script.get("key").asText()))
+            .transaction(start.get("name").asText(), script.has("read") ? key : CLIENT.attempt(key))
             .timeout(Duration.ofMillis(start.get("timeout_ms").asLong()));
     start
         .path("labels")
@@ -212,8 +220,14 @@ public class Initiator implements WebMvcConfigurer {
       transaction.requires(JSON.convertValue(start.get("requires"), String[].class));
     }
     if (start.has("branches")) {
-      transaction.execute(
-          start.get("branches").valueStream().map(Initiator::branch).toArray(Branch[]::new));
+      var branches =
+          start.get("branches").valueStream().map(Initiator::branch).toArray(Branch[]::new);
+      if (script.has("read")) {
+        var outcome = transaction.start(branches);
+        Object result = outcome.result(script.get("read").asText(), Object.class);
+        return List.of(outcome.decision(), outcome.state(), result);
+      }
+      transaction.execute(branches);
       return JSON.nullNode();
     }
     Object results = transaction.run(tx -> perform(script.path("steps"), incoming));
@@ -346,7 +360,11 @@ public class Initiator implements WebMvcConfigurer {
       case "try-in-transaction" ->
           new TransactionTemplate(MANAGER)
               .executeWithoutResult(local -> Transaction.current().add(branch(step.get("branch"))));
-      case "nest" -> CLIENT.transaction("inner").execute(branch(step.get("branch")));
+      case "nest" -> {
+        var inner = CLIENT.transaction("inner");
+        Branch branch = branch(step.get("branch"));
+        return step.has("via") ? inner.start(branch) : inner.execute(branch);
+      }
       case "call-in-transaction" -> {
         var local = MANAGER.getTransaction(null);
         try {
@@ -381,6 +399,7 @@ public class Initiator implements WebMvcConfigurer {
             case "id" -> branch.id(value.asText());
             case "on" -> branch.on(DeliverOn.of(value.asText()));
             case "after" -> branch.after(JSON.convertValue(value, String[].class));
+            case "pivot" -> branch.pivot();
             case "delay_ms" -> branch.delay(Duration.ofMillis(value.asLong()));
             default -> throw new IllegalArgumentException("unknown option " + field.getKey());
           };

@@ -163,6 +163,7 @@ class OpenTransactionTest {
   private static final Map<String, Consumer<Transaction>> DECISIONS =
       Map.of(
           "execute", order -> order.execute(PAY),
+          "start", order -> order.start(PAY),
           "execute with only a message", order -> order.execute(MAIL),
           "run", order -> order.run(tx -> tx.add(PAY, Void.class)),
           "commit", order -> order.commit(MAIL));
