@@ -597,7 +597,8 @@ components:
       in: query
       description: >-
         By default, the request waits until a Confirm is settled or a Cancel is decided.
-        With `pending`, it also ends, with the status 200, when an undecided transaction only waits for pending Tries.
+        With `pending`, it also ends, with the status 200, when an undecided transaction only waits
+        for pending Tries.
         A stuck branch or a pending Cancel ends a wait for settlement early, with the status 202.
       schema: {type: string, enum: [begun, pending, decided, settled]}
     prefer:
@@ -619,7 +620,9 @@ components:
 
   responses:
     Done:
-      description: Done. A one-shot transaction or a commit is confirmed, or with `until=pending` may be undecided.
+      description: >-
+        Done. A one-shot transaction or a commit is confirmed, or with `until=pending` may be
+        undecided.
       content:
         application/json:
           schema: {$ref: "#/components/schemas/Transaction"}
@@ -824,7 +827,9 @@ components:
         failed_branch_id: {type: string}
         stuck_after_decision:
           type: boolean
-          description: Only with the status 202, if the transaction is decided, and a stuck branch or a pending Cancel delays its settlement.
+          description: >-
+            Only with the status 202, if the transaction is decided, and a stuck branch or a pending
+            Cancel delays its settlement.
         branches:
           type: array
           items: {$ref: "#/components/schemas/BranchOutcome"}

@@ -154,18 +154,12 @@ type BranchOutcome struct {
 }
 
 // Result decodes the result of a branch's Try, and checks its numbers like those of a payload.
-// It returns an error for a Try that has not finished, such as a pending one.
+// A Try that has not finished, such as a pending one, has the result null.
 func (o *Outcome) Result(branchID string, into any) error {
 	for _, branch := range o.Branches {
-		if branch.ID != branchID {
-			continue
+		if branch.ID == branchID {
+			return decode(branch.result, into)
 		}
-		hasTry := branch.Kind == KindTCC || branch.Kind == KindSaga
-		if hasTry && (branch.State == BranchRegistered || branch.State == BranchTrying) {
-			return fmt.Errorf("trypact: the branch %q of %s has no result yet, "+
-				"because its Try has not finished", branchID, o.Xid)
-		}
-		return decode(branch.result, into)
 	}
 	return fmt.Errorf("trypact: %s has no branch %q", o.Xid, branchID)
 }

@@ -168,7 +168,7 @@ class Outcome(_HasSubmitted, Generic[ValueT_co]):
 
         Returns:
             The decoded result. Without a type it is a plain JSON value, or None if the participant
-            returned nothing.
+            returned nothing or the Try has not finished, as when it is pending.
 
         Raises:
             UnknownBranch: the outcome has no such branch.

@@ -76,8 +76,8 @@ export interface Outcome {
   failedBranchId: string;
   branches: BranchOutcome[];
   /**
-   * Returns the result of a branch's Try. Throws a `TypeError` for an unknown id, and for a Try that
-   * has not finished, such as a pending one.
+   * Returns the result of a branch's Try; null if the Try has not finished, as when it is pending.
+   * Throws a `TypeError` for an unknown id.
    */
   result(branchId: string): unknown;
 }
@@ -198,11 +198,6 @@ export function participantOf(action: string): string {
 function resultOf({ xid, branches }: Outcome, branchId: string): unknown {
   const branch = branches.find(({ id }) => id === branchId);
   if (!branch) throw new TypeError(`trypact: ${xid} has no branch ${branchId}`);
-  if (!isDelivery(branch) && (branch.state === "registered" || branch.state === "trying")) {
-    throw new TypeError(
-      `trypact: the branch ${branchId} of ${xid} has no result yet, because its Try has not finished`,
-    );
-  }
   return branch.result;
 }
 

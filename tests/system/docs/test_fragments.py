@@ -360,6 +360,26 @@ async def test_client_page_fragment_starts_new_attempt_only_after_refusal(
     assert first.xid == repeated.xid == "order-17~2"
 
 
+async def test_client_page_fragment_withdraws_only_an_unpaid_order(rows: SqlAlchemyFence) -> None:
+    (withdrawing,) = fragments("docs/how-to/client.md", "Cancel a transaction")
+    payments = trypact.Participant("payments", fence=rows)
+
+    class Charge(Anything):
+        def try_(self, call: Call[Any], connection: Connection) -> object:
+            return trypact.PENDING if call.xid == "unpaid" else None
+
+    payments.tcc("charge")(Charge)
+    async with Environment([payments]) as env:
+        names = {**NAMES, "client": env}
+        await run(withdrawing, names)
+        for xid in "unpaid", "paid":
+            branches = [trypact.tcc("payments.charge")]
+            await env.execute("order", branches, xid=xid, wait_until="pending")
+
+        assert [await names["withdraw"](xid) for xid in ("unpaid", "paid")] == [True, False]
+        assert (await env.get("unpaid")).cancelled
+
+
 async def test_production_page_celery_tasks_pay_an_order_once_after_a_cancel(
     engine: Engine, rows: SqlAlchemyFence, coordinator: str
 ) -> None:

@@ -271,7 +271,7 @@ class Pay:
 
 @wallet.saga("charge")
 class Charge:
-    """A payment that waits for its webhook. With the branch id `refund`, its Cancel waits instead."""
+    """A payment that waits for its webhook. With the id `refund`, its Cancel waits instead."""
 
     def try_(self, call: trypact.Call[Any], connection: Any) -> Any:
         return None if call.branch_id == "refund" else trypact.PENDING

@@ -83,9 +83,8 @@ def paid_later(system: System, service: Initiator) -> None:
     placed = starting(hold, charge(after=["pay"]), last)
     for _ in range(2):
         assert service.run(placed) == ["undecided", "trying", 7]
-    if not service.column.startswith("Python"):
-        for unfinished in "charge", "last":
-            assert "has no result yet" in service.run(placed | {"read": unfinished})
+    for unfinished in "charge", "last":
+        assert service.run(placed | {"read": unfinished}) == ["undecided", "trying", None]
     system.complete(placed["key"], "charge", "try")
     check(service, placed, ["confirm", "confirmed", 7], {"pay": "confirm", "last": "confirm"})
     check(service, starting(hold), ["confirm", "confirmed", 7], {"pay": "confirm"})
@@ -165,9 +164,8 @@ def attempts_in_turn(system: System, service: Initiator) -> None:
     again = script(pay()) | {"key": refunded["key"]}
     error = service.run(again)
     assert "PARTICIPANT_UNAVAILABLE" in error
-    if not service.column.startswith("Python"):
-        # At its deadline, a library would report another cause.
-        assert "a Cancel is stuck or pending" in error
+    # At its deadline, a client would report another cause.
+    assert "a Cancel is stuck or pending" in error
     system.complete(refunded["key"], "refund", "cancel")
     assert service.run(again) == [5]
 

@@ -19,6 +19,7 @@ import java.net.http.HttpRequest.BodyPublishers;
 import java.net.http.HttpResponse.BodyHandlers;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.EnumSet;
 import java.util.List;
 import java.util.Map;
@@ -225,7 +226,7 @@ public class Initiator implements WebMvcConfigurer {
       if (script.has("read")) {
         var outcome = transaction.start(branches);
         Object result = outcome.result(script.get("read").asText(), Object.class);
-        return List.of(outcome.decision(), outcome.state(), result);
+        return Arrays.asList(outcome.decision(), outcome.state(), result);
       }
       transaction.execute(branches);
       return JSON.nullNode();

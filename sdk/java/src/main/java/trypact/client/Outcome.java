@@ -79,30 +79,18 @@ public final class Outcome {
   }
 
   /**
-   * Returns the result of a branch's Try, as the client's mapper decodes it.
+   * Returns the result of a branch's Try, as the client's mapper decodes it. A Try that has not
+   * finished, such as a pending one, has the result null.
    *
    * @throws IllegalArgumentException for an unknown id, or a result that does not fit the type
-   * @throws IllegalStateException if the Try has not finished, as when it is pending
    */
   public <R> R result(String branchId, Class<R> type) {
     for (JsonNode branch : fields.path("branches")) {
       if (branch.path("id").asText().equals(branchId)) {
-        requireFinished(branch);
         return payloads.result(branch.get("result"), type);
       }
     }
     throw new IllegalArgumentException(xid() + " has no branch " + branchId);
-  }
-
-  private void requireFinished(JsonNode branch) {
-    Kind kind = Kind.of(branch.path("kind").asText());
-    BranchState state = BranchState.of(branch.path("state").asText());
-    boolean hasTry = kind == Kind.TCC || kind == Kind.SAGA;
-    if (hasTry && (state == BranchState.REGISTERED || state == BranchState.TRYING)) {
-      throw new IllegalStateException(
-          "the branch %s of %s has no result yet, because its Try has not finished"
-              .formatted(branch.path("id").asText(), xid()));
-    }
   }
 
   @Override
