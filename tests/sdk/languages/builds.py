@@ -55,6 +55,11 @@ def go_batch_bank_command() -> list[str | Path]:
     return _go_command("go-batch-bank", GO_LIBRARY / "integration" / "batchbank")
 
 
+def go_events_command() -> list[str | Path]:
+    """Build the service of the guide to reliable events, and return its command."""
+    return _go_command("go-events", GO_LIBRARY / "integration" / "events")
+
+
 def go_orders_command() -> list[str | Path]:
     """Build the README's order service, and return its command."""
     return _go_command("go-orders", GO_ORDERS)
@@ -81,6 +86,12 @@ def typescript_abilities_command() -> list[str | Path]:
     """Build the service for the scenarios of a participant, and return its command."""
     build_typescript()
     return [require("node")[0], TS_LIBRARY / "dist/test/abilities.js"]
+
+
+def typescript_events_command() -> list[str | Path]:
+    """Build the service of the guide to reliable events, and return its command."""
+    build_typescript()
+    return [require("node")[0], TS_LIBRARY / "dist/test/events.js"]
 
 
 def typescript_orders_command() -> list[str | Path]:
