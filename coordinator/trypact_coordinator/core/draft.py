@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
 
 from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core.deferral import deferred_until
 from trypact_coordinator.core.dependencies import compensation_order, new_branches, shared_results
 from trypact_coordinator.core.enum_members import (
     CANCEL,
@@ -304,6 +305,8 @@ class Draft:
         compensated_first = compensation_order(self.current()) if decision is CANCEL else {}
         states: dict[str, BranchState] | None = None
         sends_nothing = self.tx.paused or self._is_suspended
+        refusing = self.policy.refusing_actions
+        deferral_end = deferred_until(self.tx, self.branches, self.policy) if refusing else 0
         for index, branch in enumerate(() if sends_nothing else self.branches):
             if branch.in_flight or branch.state in SETTLED:
                 continue
@@ -320,6 +323,8 @@ class Draft:
                 allowed_at = max(allowed_at, branch.try_may_run_until)
             elif branch.spec.pivot and branch.state is BranchState.REGISTERED:
                 allowed_at = self._start_pivot(index, branch)
+            elif deferral_end and branch.state is BranchState.REGISTERED:
+                allowed_at = now if branch.spec.action in refusing else deferral_end
             if allowed_at <= now:
                 self._call(index, branch, operation, decision)
             elif allowed_at < wake_at:

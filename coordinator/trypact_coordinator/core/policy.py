@@ -1,7 +1,7 @@
 """Timeouts, back-off and retry budgets of the coordinator."""
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 import msgspec
 
@@ -45,6 +45,9 @@ class Policy(msgspec.Struct, frozen=True):
     # The timeouts of actions that have registered their own: "inventory.reserve" -> 30_000. The
     # registry updates this mapping.
     action_timeouts_ms: Mapping[str, int] = {}
+    # The actions that have lately refused most of their Tries; see `deferral`. The runtime's
+    # `RefusalRates` updates this set.
+    refusing_actions: Set[str] = frozenset()
     # The transaction timeout if the initiator sets none.
     default_timeout_ms: int = 60_000
     backoff_base_ms: int = 100

@@ -33,6 +33,7 @@ from trypact_coordinator.runtime.cluster.membership import Lease, Membership
 from trypact_coordinator.runtime.cluster.reachability import Reachability
 from trypact_coordinator.runtime.cluster.readiness import Readiness
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
+from trypact_coordinator.runtime.dispatch.refusal_rates import RefusalRates
 from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnReconnect
 from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.load import Load
@@ -112,14 +113,13 @@ class Coordinator:
         )
         self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
         self.registry = self._create_registry(policy, settings)
-        self.fence_ids = FenceIds(
-            transport, journal.objects, self.registry, clock, accepts_new=settings.any_fence
-        )
+        self.fence_ids = self._create_fence_ids(transport, settings)
         self._transport = transport = transport if settings.ignores_fence_ids else self.fence_ids
         self._url_probe = self._create_url_probe(settings)
         self.first_responses = FirstResponses(transport, self.registry, settings)
         self.audit = AuditLog(journal.audit, clock, settings.audit_retention_ms, machine_time)
-        self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
+        self.refusal_rates = RefusalRates(self.registry.has_action)
+        self.policy = self._with_current_actions(policy)
         self._lease = Lease(settings, clock.elapsed)
         self._dispatcher = self._create_dispatcher(settings)
         self.registry_exchange = self._create_registry_exchange(settings)
@@ -164,6 +164,19 @@ class Coordinator:
             policy.call_timeout_ms,
         )
 
+    def _create_fence_ids(self, transport: Transport, settings: RuntimeSettings) -> FenceIds:
+        objects = self._journal.objects
+        return FenceIds(
+            transport, objects, self.registry, self.clock, accepts_new=settings.any_fence
+        )
+
+    def _with_current_actions(self, policy: Policy) -> Policy:
+        return replace(
+            policy,
+            action_timeouts_ms=self.registry.action_timeouts_ms,
+            refusing_actions=self.refusal_rates.refusing_actions,
+        )
+
     def _create_dispatcher(self, settings: RuntimeSettings) -> Dispatcher:
         return Dispatcher(
             self._transport,
@@ -171,6 +184,7 @@ class Coordinator:
             self.clock,
             settings,
             self.stats,
+            self.refusal_rates,
             self._load,
             asyncio.get_running_loop().call_later,
             self._on_answer,
@@ -396,6 +410,7 @@ class Coordinator:
     def _on_exchanged(self) -> None:
         self._url_probe.check(self.registry.urls(), self._dispatcher.traffic())
         self.first_responses.check()
+        self.refusal_rates.forget_removed_actions()
         if not self._settings.ignores_fence_ids:
             self.fence_ids.learn()
 

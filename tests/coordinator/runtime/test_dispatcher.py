@@ -30,6 +30,7 @@ from trypact_coordinator.runtime.dispatch.dispatcher import (
     Dispatcher,
 )
 from trypact_coordinator.runtime.dispatch.in_flight_limit import CALLS_MIN, InFlightLimit
+from trypact_coordinator.runtime.dispatch.refusal_rates import RefusalRates
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import FAILED, RuntimeStats
@@ -99,6 +100,7 @@ class Bench:
             self.clock,
             settings,
             self.stats,
+            RefusalRates(lambda _action: True),
             self.load,
             lambda _seconds, function: self.deferred.append(function),
             lambda _xid, answered: self.answers.append(answered),

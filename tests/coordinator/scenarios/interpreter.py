@@ -7,6 +7,7 @@ lines, a line `----`, and the expected output. Lines that start with `#` are com
 
     policy call_timeout_ms=5s attempts_until_stuck=2
     timeout ACTION 30s                          register a timeout for the calls of an action
+    refusing [ACTION ...]                       replace the actions that refuse most of their Tries
     begin NAME [timeout=10s] [interactive]      + branch lines
         ID KIND [ACTION] [after=A,B] [on=confirm|cancel|any] [delay=5s] [pivot]
                          [attempts=3] [retry_for=30s] [topic=order.paid] [payload=TEXT]
@@ -246,6 +247,9 @@ class Scenario:
             case ["timeout", action, span]:
                 timeouts = {**self.policy.action_timeouts_ms, action: duration_us(span) // 1000}
                 self.policy = replace(self.policy, action_timeouts_ms=timeouts)
+                yield "ok"
+            case ["refusing", *actions]:
+                self.policy = replace(self.policy, refusing_actions=frozenset(actions))
                 yield "ok"
             case ["subscribe", topic, *actions]:
                 self.subscriptions[topic] = actions

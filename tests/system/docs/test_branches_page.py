@@ -98,11 +98,16 @@ async def test_branches_page_flash_sale_calls_no_wallet_when_sold_out(
 
         confirm = cancel = try_
 
+    calls = []
     async with Environment([tickets, wallet]) as env:
-        with pytest.raises(trypact.TransactionCancelled, match="sold_out"):
-            await run(buying, {**NAMES, "client": env})
+        for _ in range(15):
+            seen.clear()
+            with pytest.raises(trypact.TransactionCancelled, match="sold_out"):
+                await run(buying, {**NAMES, "client": env})
+            await env.run_until_idle()
+            calls.append(len(seen))
 
-    assert seen == []
+    assert calls == [2] * 11 + [0] * 4
 
 
 @pytest.mark.parametrize("form", ["one-shot", "interactive"])

@@ -50,6 +50,7 @@ from trypact_coordinator.runtime.dispatch.in_flight_limit import (
     FAILURES_MIN,
     InFlightLimit,
 )
+from trypact_coordinator.runtime.dispatch.refusal_rates import RefusalRates
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import (
@@ -263,6 +264,7 @@ class Dispatcher:
         clock: the journal's time.
         settings: limits of the queues.
         stats: counts the result of each call.
+        refusal_rates: counts the first answer to each Try that precedes a pivot or the decision.
         load: the memory that transactions use.
         call_later: runs a function after some seconds.
         on_answer: called with the answer of each call, and with late answers.
@@ -278,6 +280,7 @@ class Dispatcher:
         clock: Clock,
         settings: RuntimeSettings,
         stats: RuntimeStats,
+        refusal_rates: RefusalRates,
         load: Load,
         call_later: Callable[[float, Callable[[], None]], object],
         on_answer: AnswerHandler,
@@ -290,6 +293,7 @@ class Dispatcher:
         self._clock = clock
         self._settings = settings
         self._stats = stats
+        self._refusal_rates = refusal_rates
         self._load = load
         self._call_later = call_later
         self._on_answer = on_answer
@@ -577,6 +581,8 @@ class Dispatcher:
             participant.attempts[call.operation, FAILED if has_failed else kind] += 1
             result = SERIES_OK if kind is Ok else _series_position(call, answer)
             self._stats.on_call(call.transaction_name, call.branch.action, result, now - sent_at)
+            if call.attempt == 1 and _is_new(call):
+                self._refusal_rates.on_first_try(call.branch.action, is_refused=kind is Refused)
         if type(answer) is Unknown and answer.exception:
             exception = replace(answer.exception, instance=instance.endpoint.address)
             answer = replace(answer, exception=exception)

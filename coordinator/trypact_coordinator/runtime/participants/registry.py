@@ -656,6 +656,10 @@ class Registry:
             if (verb := participant.topics.get(topic))
         ]
 
+    def has_action(self, action: str) -> bool:
+        """Return whether an action is registered, even if none of its instances is live."""
+        return action in self._served
+
     def check(self, branches: Iterable[BranchSpec], *, needs_response: bool = False) -> None:
         """Check that the branches of a new transaction call registered actions.
 
