@@ -27,7 +27,9 @@ SMS = BranchSpec(id="sms", kind=Kind.NOTICE, action="notification.send", on=Deli
 class Scenario:
     """A transaction processed by the core, and the time of its last event."""
 
-    def __init__(self, *branches: BranchSpec, interactive: bool = False) -> None:
+    def __init__(
+        self, *branches: BranchSpec, interactive: bool = False, policy: Policy = POLICY
+    ) -> None:
         spec = Spec(
             xid="order-17",
             name="order.submit",
@@ -36,11 +38,12 @@ class Scenario:
             interactive=interactive,
         )
         self.now = STARTED
-        self.tx: Transaction = begin(spec, branches, self.now, 1, POLICY).transaction
+        self._policy = policy
+        self.tx: Transaction = begin(spec, branches, self.now, 1, policy).transaction
 
     def apply(self, event: object, after_s: float = 0) -> "Scenario":
         self.now += int(after_s * SECOND)
-        self.tx = step(self.tx, event, self.now, POLICY).transaction  # type: ignore[arg-type]
+        self.tx = step(self.tx, event, self.now, self._policy).transaction  # type: ignore[arg-type]
         return self
 
     def answers(

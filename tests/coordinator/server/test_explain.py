@@ -4,6 +4,7 @@ import re
 import textwrap
 
 import pytest
+from msgspec.structs import replace
 from trypact_coordinator.core.events import (
     CommitRequested,
     DecideCommand,
@@ -61,6 +62,25 @@ def test_explain_describes_tries_in_flight() -> None:
         Outlook: It is confirmed once every Try returns OK, and cancelled if one is refused. If it
             is still undecided, its deadline cancels it in 58 seconds.
     """)
+
+
+def test_explain_names_the_deferred_tries() -> None:
+    sold_out = replace(POLICY, refusing_actions={STOCK.action})
+    gift = BranchSpec("gift", Kind.TCC, "gifts.wrap", after=("stock",))
+    scenario = Scenario(STOCK, MONEY, gift, POINTS, policy=sold_out)
+
+    assert unwrapped("""
+        Waits for: Try of branch stock (inventory.reserve), which was sent and times out in 4
+            seconds
+        Deferred: money, because an action that has lately refused most of its Tries is tried first
+    """) in scenario.explain_after(1)
+    assert "Deferred" not in scenario.apply(TimerFired(), 3).explain_after(0)
+
+
+def test_explain_does_not_take_a_pause_for_a_deferral() -> None:
+    scenario = Scenario(STOCK, replace(MONEY, after=("stock",))).apply(PauseCommand("ops", "test"))
+
+    assert "Deferred" not in scenario.answers("stock", Operation.TRY, Ok()).explain_after(1)
 
 
 def test_explain_names_participant_and_next_attempt_of_failing_try() -> None:

@@ -48,6 +48,7 @@ from trypact_coordinator.server.explain.progress import (
     can_be_retried,
     cancelled_deliveries,
     deadline_note,
+    deferred_branches,
     failed_calls,
     first_failure_at,
     incomplete_branches,
@@ -171,7 +172,7 @@ def describe(
         facts, action = _dispute(tx), _action_disputed(tx)
     else:
         blocking = _by_urgency(tx, now)
-        facts = [*_blocking(tx, blocking, shown, now), *_incomplete(tx, shown)]
+        facts = [*_blocking(tx, blocking, shown, now), _deferral(tx, now), *_incomplete(tx, shown)]
         action = _action(tx, blocking, over_http, now)
         background += _further_branches(tx, blocking[1:], shown, over_http, now)
         background.append(("Outlook", " ".join(_next(tx, now))))
@@ -367,6 +368,12 @@ def _blocking(tx: Transaction, blocking: list[Branch], shown: _Shown, now: int) 
         yield "Next attempt", _next_attempt(tx, branch, now)
         yield "Retries end", _retry_limit(tx, branch, now) if is_failing(tx, branch) else ""
     yield "Also stuck", abridged(other.spec.id for other in others if other.stuck)
+
+
+def _deferral(tx: Transaction, now: int) -> _Field:
+    ids = abridged(branch.spec.id for branch in deferred_branches(tx, now))
+    why = "because an action that has lately refused most of its Tries is tried first"
+    return "Deferred", f"{ids}, {why}" if ids else ""
 
 
 def _further_branches(

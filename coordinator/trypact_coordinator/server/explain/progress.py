@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from trypact.v1 import admin_pb2
 
+from trypact_coordinator.core.deferral import is_ready_but_unsent
 from trypact_coordinator.core.state_machine import (
     OUTSTANDING_OPERATION,
     operation_of_branch,
@@ -61,6 +62,16 @@ def blocking_branches(tx: Transaction) -> list[Branch]:
         if _is_active(tx, branch) and (tx.settled or not branch.spec.is_delivery)
     ]
     return sorted(blocking, key=lambda branch: (not branch.stuck, -failed_calls(tx, branch)))
+
+
+def deferred_branches(tx: Transaction, now: int) -> list[Branch]:
+    """Return the branches whose Try waits for that of a refusing action; see `core.deferral`.
+
+    A deferral is not stored, but nothing else keeps such a Try from being sent.
+    """
+    if tx.decided or tx.paused or now >= tx.deadline_at:
+        return []
+    return [branch for branch in tx.branches if is_ready_but_unsent(branch, tx.branches)]
 
 
 def _is_active(tx: Transaction, branch: Branch) -> bool:
