@@ -9,6 +9,7 @@ import sys
 import time
 
 from tests.coordinator.sim.cluster import ClusterSimulation
+from tests.coordinator.sim.flash_sales import FLASH_SALES
 from tests.coordinator.sim.joined_calls import JoinedCalls, JoinedCallsInCluster
 from tests.coordinator.sim.lost_commits import LostCommits
 from tests.coordinator.sim.oracle import OracleFailed
@@ -25,6 +26,7 @@ def main() -> int:
     parser.add_argument("--lost-commits", action="store_true", help="fail over with a loss")
     parser.add_argument("--restore", action="store_true", help="restore a participant's backup")
     parser.add_argument("--joined-calls", action="store_true", help="let services call services")
+    parser.add_argument("--flash-sale", action="store_true", help="let coordinators defer Tries")
     arguments = parser.parse_args()
     kind = ClusterSimulation if arguments.cluster else Simulation
     if arguments.lost_commits:
@@ -33,6 +35,10 @@ def main() -> int:
         kind = RestoredParticipant
     if arguments.joined_calls:
         kind = JoinedCallsInCluster if arguments.cluster else JoinedCalls
+    if arguments.flash_sale:
+        if kind not in FLASH_SALES:
+            parser.error("--flash-sale can be combined only with --cluster or --lost-commits")
+        kind = FLASH_SALES[kind]
     began = time.monotonic()
     failed = []
     virtual_us = transactions = 0

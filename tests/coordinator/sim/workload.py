@@ -4,6 +4,7 @@ import random
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind, Spec
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
@@ -130,6 +131,17 @@ def draw_mixed(rng: random.Random, charge: str, busy_us: int) -> Job:
         spec("hint", Kind.NOTICE, "close", on=DeliverOn.ANY, attempts_max=rng.choice((1, 6))),
     )
     return _job(rng, MIXED, branches, 2_000, busy_us)
+
+
+def draw_order(rng: random.Random, xid: str, busy_us: int) -> Job:
+    """Draw a one-shot transaction with a branch at each site, none of which is after another."""
+    branches = [
+        replace(_draw_branch(rng, site, rng.choice((Kind.TCC, Kind.SAGA)), []), action=f"{site}.do")
+        for site in SITES
+    ]
+    if rng.random() < 0.35:
+        branches = _with_pivot(rng, branches)
+    return _job(rng, xid, branches, rng.choice((300, 2_000, 10_000)), busy_us)
 
 
 def _draw_branch(
