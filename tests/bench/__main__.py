@@ -40,6 +40,7 @@ from tests.bench.transfer.blocks import blocks
 from tests.bench.transfer.case import transfer
 from tests.bench.transfer.handlers import handlers
 from tests.bench.transfer.libraries import libraries
+from tests.bench.transfer.refusals import refusals
 from tests.support.repository import ROOT
 
 CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
@@ -48,6 +49,7 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "basket": basket,
     "checkout": checkout,
     "libraries": libraries,
+    "refusals": refusals,
     "blocks": blocks,
     "release": release,
     "tcc": tcc,
@@ -69,6 +71,7 @@ PUBLISHED = {
     "basket": ["baskets"],
     "checkout": ["checkouts"],
     "libraries": ["libraries"],
+    "refusals": ["refusals"],
     "blocks": ["blocks", "block_ratios"],
     "release": ["comparisons", "last_release"],
     "tcc": ["loads"],

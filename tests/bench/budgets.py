@@ -37,6 +37,10 @@ PLAIN_RATIO_MIN = 1.15
 BATCH_RATIOS_MIN = {"": 2.3, "hot": 3.0, "saga": 1.8}
 # Below this multiple of today's plain handlers, batches on MySQL would not be worth their code.
 MYSQL_BATCH_RATIO_MIN = 1.5
+# The rates of plain handlers without `after`, as multiples of those of 0.7.0.
+SOLD_OUT_RATIOS_MIN = {"go": 1.5, "plain": 1.3}
+# No loss, with the tolerance of the counts. Equal rates would miss a limit of 1 by chance.
+NO_REFUSALS_RATIO_MIN = 0.95
 RECORDS_MAX = 3.0
 OVERLOAD_RATIOS_MIN = {"coordinator": 0.8, "slow participant": 0.9}
 # The open transactions for which the memory has a budget.
@@ -169,6 +173,14 @@ def _libraries(results: BenchmarkResults) -> Iterator[Budget]:
             yield at_least(f"{name}: batch / plain", ratio, MYSQL_BATCH_RATIO_MIN, "{:.2f} x")
 
 
+def _refusals(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.refusals:
+        load = one.now.load
+        least = SOLD_OUT_RATIOS_MIN[load.handler] if load.form else NO_REFUSALS_RATIO_MIN
+        name = f"{title(load)}, {describe(load)}: rate / 0.7.0"
+        yield at_least(name, one.ratio, least, "{:.2f} x")
+
+
 def _blocks(results: BenchmarkResults) -> Iterator[Budget]:
     counted = {one.transfer.load: one for one in results.blocks}
     for load, spring in counted.items():
@@ -220,6 +232,7 @@ _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _baskets,
     _checkouts,
     _libraries,
+    _refusals,
     _blocks,
     _records,
     _overload,

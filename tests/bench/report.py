@@ -70,6 +70,8 @@ def tables(results: BenchmarkResults) -> Iterator[Table]:
         yield transfer_tables.ratios(results)
     if results.libraries:
         yield transfer_tables.libraries(results)
+    if results.refusals:
+        yield transfer_tables.refusals(results)
     if results.blocks:
         yield transfer_tables.interactive_blocks(results)
     for case in dict.fromkeys(load.case for load in results.loads):

@@ -60,6 +60,15 @@ class LibraryTransfer(msgspec.Struct, frozen=True):
     batch_to_plain: float
 
 
+class ComparedTransfer(msgspec.Struct, frozen=True):
+    """The results of a load in a release and in the working tree."""
+
+    released: Transfer
+    now: Transfer
+    # The median ratio of the rates of a round.
+    ratio: float
+
+
 class CountedTransfer(msgspec.Struct, frozen=True):
     """The result of a load, with the counts for one of its transfers that runs alone."""
 
@@ -294,6 +303,7 @@ class BenchmarkResults(msgspec.Struct):
     handlers: list[Transfer] = []
     ratios: list[Ratio] = []
     libraries: list[LibraryTransfer] = []
+    refusals: list[ComparedTransfer] = []
     blocks: list[CountedTransfer] = []
     block_ratios: list[Ratio] = []
     baskets: list[Basket] = []

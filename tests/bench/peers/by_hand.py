@@ -38,9 +38,9 @@ its rate in the column *sold out* may be lower today.
   peer at every load.
 * **With one client,** calls have no commit to share, and every type of handler is behind the
   faster peer.
-* **When the account is sold out,** trypact also tries and cancels at the payee, whereas the peers
-  stop at the refusal. [With `after`](../how-to/branch-kinds.md#flash-sales-and-hot-rows), trypact
-  stops there too.
+* **When the account is sold out,** the measured commit also tried and cancelled at the payee,
+  whereas the peers stop at the refusal. Today's coordinator
+  [stops there too](../how-to/branch-kinds.md#flash-sales-and-hot-rows).
 
 ### Settings for DTM and Seata
 

@@ -77,6 +77,8 @@ LIBRARY_BANKS = [
     for database in ("postgresql", "mysql")
     for handler in ("go", "spring")
 ]
+# The banks of the case `refusals`.
+REFUSAL_BANKS = [replace(USUAL, handler=handler) for handler in ("go", "plain")]
 # The loads that also run with the code of the last release.
 RELEASE_LOADS = [
     replace(USUAL, database="mysql"),

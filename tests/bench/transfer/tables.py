@@ -100,6 +100,24 @@ def libraries(results: BenchmarkResults) -> Table:
     return Table("Go and Java", about, columns, rows)
 
 
+def refusals(results: BenchmarkResults) -> Table:
+    """Return a row for each load of the case `refusals`."""
+    rows = [
+        [
+            title(one.now.load),
+            *(f"{each.rate:,.0f}" for each in (one.released, one.now)),
+            f"{one.ratio:.2f} x",
+        ]
+        for one in results.refusals
+    ]
+    about = (
+        "[Transfers per second](../how-to/benchmark.md#refusals) of 64 clients, with plain "
+        "handlers in Go and Python, and without `after`.\nA refused transfer counts too. The "
+        "ratios are the medians of those within a round."
+    )
+    return Table("Refusals", about, ["handler", "0.7.0", "now", "now / 0.7.0"], rows)
+
+
 def interactive_blocks(results: BenchmarkResults) -> Table:
     """Return a row for each load of the case `blocks`."""
     found = {one.load: f"{one.rate:.2f} x" for one in results.block_ratios}
