@@ -262,8 +262,10 @@ class Oracle:
             b.spec.id: self.reservation_ends_at.get((tx.xid, b.spec.id), NEVER) for b in tx.branches
         }
         pivot = any(branch.role is Role.PIVOT for branch in tx.branches)
-        # A coordinator measures a jump with the latency of replies.
-        is_extended = 0 < tx.deadline_at - requested <= 1.5 * self.clock_set_forward_us
+        # A coordinator measures a jump with the latency of replies. If it has started after a
+        # backward jump, it steps forward to the time of the other coordinators.
+        steps_us = 1.5 * self.clock_set_forward_us + self.clock_set_back_us
+        is_extended = 0 < tx.deadline_at - requested <= steps_us
         valid = is_extended or tx.deadline_at in (requested, *ends.values())
         valid = valid and (tx.deadline_at < NEVER or pivot)
         self.check(valid, "expiry", f"{tx.xid} has an unexplained deadline")
