@@ -1,144 +1,142 @@
-"""A shop that pays through a slow provider, whose webhook can be early, duplicated, late or lost.
+"""A shop whose orders are paid later, on the page of a payment provider.
 
 docs/how-to/payment-providers.md explains the program, and shows how to run it.
 """
 
-import asyncio
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import Any
+from dataclasses import dataclass
+from typing import Annotated
+from urllib.parse import quote
 
 import httpx
 import trypact
-from fastapi import Body, FastAPI, HTTPException, Query, Request
-from fastapi.responses import JSONResponse
-from pydantic import BaseModel, Field
+from fastapi import Body, Depends, FastAPI, Header, HTTPException
 from sqlalchemy import Connection, text
 from trypact import Call, errors, saga, tcc
-from trypact.contrib.http import status_of
-from trypact.fence import Effect, ExternalFence, SqlAlchemyFence, sqlite_engine
+from trypact.contrib.fastapi import Trypact
+from trypact.fence import Effect, ExternalFence, SqlAlchemyFence, postgresql_engine
 
-COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
+DATABASE = os.environ["DATABASE_URL"]
 PROVIDER = os.environ.get("PROVIDER_URL", "http://127.0.0.1:8001")
+PRICE_CENTS = 1200
 
 
-class Order(BaseModel):
-    cents: int = Field(gt=0, strict=True)
-    card: str
+@dataclass
+class Order:
+    item: str
+    cents: int
 
 
-# ---------------------------------------------------------------- the order's row
+# ---------------------------------------------------------------- the stock and the order's row
 
-engine = sqlite_engine("payment_orders.db")
-order_fence = SqlAlchemyFence(engine)
-orders = trypact.Participant("orders", fence=order_fence)
+shop = trypact.Participant("shop", fence=SqlAlchemyFence(postgresql_engine(DATABASE)))
 
 
-@orders.tcc("place")
+@shop.tcc("hold")
+class Hold:
+    def try_(self, call: Call[Order], db: Connection) -> None:
+        take = "UPDATE stock SET free = free - 1, held = held + 1 WHERE item = :item AND free > 0"
+        if db.execute(text(take), {"item": call.request.item}).rowcount == 0:
+            raise trypact.Refuse("sold_out")
+
+    confirm = trypact.statement("UPDATE stock SET held = held - 1 WHERE item = :item")
+    cancel = trypact.statement(
+        "UPDATE stock SET free = free + 1, held = held - 1 WHERE item = :item"
+    )
+
+
+@shop.tcc("place")
 class Place:
-    def try_(self, call: Call[Order], connection: Connection) -> None:
-        connection.execute(text("INSERT INTO orders VALUES (:xid, 'unpaid')"), {"xid": call.xid})
+    def try_(self, call: Call[Order], db: Connection) -> None:
+        insert = text("INSERT INTO orders VALUES (:xid, :item, 'unpaid')")
+        db.execute(insert, {"xid": call.xid, "item": call.request.item})
 
-    def confirm(self, call: Call[Order], connection: Connection) -> None:
-        set_state(connection, call.xid, "paid")
-
-    def cancel(self, call: Call[Order], connection: Connection) -> None:
-        set_state(connection, call.xid, "cancelled")
-
-
-def set_state(connection: Connection, xid: str, state: str) -> None:
-    update = text("UPDATE orders SET state = :state WHERE xid = :xid")
-    connection.execute(update, {"xid": xid, "state": state})
+    confirm = trypact.statement("UPDATE orders SET state = 'paid' WHERE xid = :xid")
+    cancel = trypact.statement("UPDATE orders SET state = 'cancelled' WHERE xid = :xid")
 
 
 # ---------------------------------------------------------------- the payment
 
-intents = SqlAlchemyFence(sqlite_engine("payment_intents.db"))
-payments = trypact.Participant("payments", fence=ExternalFence(intents), workers=64)
-provider = httpx.Client(base_url=PROVIDER, timeout=8.0)
+intents = SqlAlchemyFence(postgresql_engine(DATABASE))
+payments = trypact.Participant("payments", fence=ExternalFence(intents), workers=16)
+# The timeout is below the 5 s for which the coordinator waits for a handler.
+provider = httpx.Client(base_url=f"{PROVIDER}/payments/", timeout=4.0)
 
 
-@payments.saga("charge", call_timeout=10)
-class Charge:
-    def try_(self, call: Call[Order], effect: Effect) -> object:
-        request = call.request.model_dump() | {"metadata": {"xid": call.xid}}
-        answer = provider.put(f"/payments/{effect.branch}", json=request)
-        return result_of(answer.raise_for_status().json())
+@payments.saga("open")
+class Open:
+    def try_(self, call: Call[Order], effect: Effect) -> str:
+        answer = provider.put(call.xid, json={"cents": call.request.cents})
+        return str(answer.raise_for_status().json()["url"])
 
     def cancel(self, call: Call[Order], effect: Effect) -> object:
-        return trypact.PENDING if refund(effect.branch) == "processing" else None
+        answer = provider.delete(call.xid)  # closes the page, or refunds
+        if answer.status_code == 404:  # The Try has not reached the provider.
+            return None
+        is_refunding = answer.raise_for_status().json()["status"] == "refunding"
+        return trypact.PENDING if is_refunding else None
 
 
-def result_of(payment: dict[str, Any]) -> object:
-    if payment["status"] == "processing":
-        return trypact.PENDING
-    if payment["status"] != "paid":
-        raise trypact.Refuse("card_declined")
-    return {"cents": payment["cents"]}
+@payments.saga("paid")
+class Paid:
+    def try_(self, call: Call[Order], effect: Effect) -> object:
+        status = provider.get(call.xid).raise_for_status().json()["status"]
+        if status == "declined":
+            raise trypact.Refuse("card_declined")
+        return None if status == "paid" else trypact.PENDING
 
-
-def refund(key: str) -> str:
-    answer = provider.post(f"/refund/{key}")
-    return "unknown" if answer.status_code == 404 else answer.raise_for_status().json()["status"]
-
-
-# ---------------------------------------------------------------- the web application
-
-
-@asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    order_fence.create_tables()
-    intents.create_tables()
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE IF NOT EXISTS orders (xid TEXT UNIQUE, state TEXT)"))
-    async with (
-        orders.serve(coordinator=COORDINATOR) as order_server,
-        payments.serve(coordinator=COORDINATOR) as payment_server,
-    ):
-        await asyncio.gather(order_server.wait_registered(), payment_server.wait_registered())
-        yield
-    client.close()
-
-
-app = FastAPI(lifespan=lifespan)
-client = trypact.SyncClient(COORDINATOR)
-
-
-@app.put("/orders/{number}", status_code=202)
-def place(number: int, order: Order, pay_within: float = Query(900.0, ge=1, le=3600)) -> None:
-    branches = [tcc("orders.place", order), saga("payments.charge", order, after=["place"])]
-    client.execute("order", branches, xid=f"order-{number}", timeout=pay_within, wait_until="begun")
-
-
-@app.get("/orders")
-def list_orders() -> dict[str, str]:
-    with engine.connect() as connection:
-        rows = connection.execute(text("SELECT xid, state FROM orders ORDER BY xid"))
-        return {row.xid: row.state for row in rows}
-
-
-@app.post("/webhook")
-def webhook(key: str = Body(embed=True, pattern=r"^order-\d+/charge$")) -> None:
-    # Anyone can call this route, so only the provider's own answer counts.
-    answer = provider.get(f"/payments/{key}")
-    if answer.status_code == 404:
-        raise HTTPException(404, "the provider has no such payment")
-    payment = answer.raise_for_status().json()
-    if payment["status"] == "processing":
-        return
-    xid = payment["metadata"]["xid"]
-    try:
-        payments.completer(client).run(xid, "charge", "try", lambda _: result_of(payment))
-    except errors.CompletionTooEarly:
-        raise HTTPException(503, "retry this webhook") from None
-    except (errors.AlreadyCompleted, errors.SkippedBeforeCompletion):
+    def cancel(self, call: Call[Order], effect: Effect) -> None:
         pass
-    except errors.CancelledBeforeCompletion:
-        refund(key)
 
 
-@app.exception_handler(trypact.TrypactError)
-def on_trypact_error(request: Request, error: trypact.TrypactError) -> JSONResponse:
-    answer = status_of(error)
-    return JSONResponse({"detail": answer.detail}, answer.status, answer.headers)
+# ---------------------------------------------------------------- the routes
+
+app = FastAPI()
+client = Trypact(app, participants=[shop, payments]).sync_client
+
+
+def own_xid(number: int, buyer: Annotated[int, Header()]) -> str:
+    """Name an order of this buyer only. A real shop takes the buyer from the session."""
+    return f"order-{buyer}-{number}"
+
+
+OwnXid = Annotated[str, Depends(own_xid)]
+
+
+@app.put("/orders/{number}")
+def place(xid: OwnXid, item: Annotated[str, Body(embed=True)]) -> dict[str, object]:
+    order = Order(item, PRICE_CENTS)
+    branches = [
+        tcc("shop.hold", order, retry_for=10),
+        tcc("shop.place", order, after=["hold"], retry_for=10),
+        saga("payments.open", order, after=["place"], retry_for=10),
+        saga("payments.paid", order, after=["open"]),
+    ]
+    try:
+        outcome = client.execute("order", branches, xid=xid, timeout=1800, wait_until="pending")
+    except errors.TransactionFailed:  # It is final, so a retry needs another number.
+        raise HTTPException(409, "cancelled") from None
+    return {"paid": outcome.confirmed, "pay_at": outcome.result("open")}
+
+
+@app.delete("/orders/{number}", status_code=204)
+def withdraw(xid: OwnXid) -> None:
+    try:
+        client.cancel(xid, "withdrawn")
+    except errors.AlreadyConfirmed:
+        raise HTTPException(409, "already_paid") from None
+
+
+@app.post("/webhook/{xid}", status_code=204)
+def webhook(xid: str) -> None:
+    # Anyone can call this route, so only the provider's own answer counts.
+    status = provider.get(quote(xid, safe="")).raise_for_status().json()["status"]
+    try:
+        if status == "paid":
+            payments.completer(client).complete(xid, "paid", "try")
+        elif status == "declined":
+            payments.completer(client).refuse(xid, "paid", "try", "card_declined")
+    except errors.CompletionTooEarly:
+        raise HTTPException(503, "retry") from None
+    except errors.NotPending:
+        pass  # It is a duplicate, or the Cancel of `open` refunds the payment.

@@ -65,6 +65,11 @@ def go_orders_command() -> list[str | Path]:
     return _go_command("go-orders", GO_ORDERS)
 
 
+def go_payment_command() -> list[str | Path]:
+    """Build the shop whose orders are paid later, and return its command."""
+    return _go_command("go-payment", GO_EXAMPLE / "payment")
+
+
 def start_limits(database_url: str, secret: str = SECRET, port: int = 0) -> Service:
     """Build and start the example in Go. Needs the marker `go`."""
     build_go()
@@ -100,6 +105,12 @@ def typescript_orders_command() -> list[str | Path]:
     assert (TS_ORDERS / "node_modules").is_dir(), "packages are missing: run tools/servers.sh"
     build_once("typescript-orders", lambda: npm(TS_ORDERS, "run", "build"))
     return [require("node")[0], TS_ORDERS / "dist" / "main.js"]
+
+
+def typescript_payment_command() -> list[str | Path]:
+    """Build the shop whose orders are paid later, and return its command."""
+    build_typescript()
+    return [require("node")[0], TS_EXAMPLE / "dist" / "payment.js"]
 
 
 def start_seats(database_url: str) -> Service:

@@ -13,8 +13,19 @@ from tests.support.language_services import TOOL_SECONDS_MAX, run_tool
 from tests.support.repository import ROOT
 from tests.support.servers.programs import require
 
-PROJECTS = ["sdk/java", "examples/java", "examples/java/shop", "examples/java/dubbo"]
-PAGES = ["sdk/java/README.md", "docs/tutorial/spring.md", "docs/how-to/dubbo.md"]
+PROJECTS = [
+    "sdk/java",
+    "examples/java",
+    "examples/java/shop",
+    "examples/java/dubbo",
+    "examples/java/payment",
+]
+PAGES = [
+    "sdk/java/README.md",
+    "docs/tutorial/spring.md",
+    "docs/how-to/dubbo.md",
+    "docs/how-to/payment-providers.md",
+]
 JDKS = [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("jdk17", "jdk25")]
 # A formatter rejects this class, and the compiler warns about it.
 UNTIDY = "class Untidy{Object one=new Integer(1);}"

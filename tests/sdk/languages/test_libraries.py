@@ -111,9 +111,8 @@ def test_go_code_passes_staticcheck_and_revive() -> None:
 
     for module in GO_MODULES:
         run_tool([staticcheck, "./..."], module, variables)
-    run_tool(
-        [revive, "-set_exit_status", f"{GO_LIBRARY}/...", GO_EXAMPLE, GO_ORDERS], ROOT, variables
-    )
+    examples = (GO_EXAMPLE, GO_EXAMPLE / "payment", GO_ORDERS)
+    run_tool([revive, "-set_exit_status", f"{GO_LIBRARY}/...", *examples], ROOT, variables)
 
 
 @pytest.mark.go

@@ -19,6 +19,7 @@ from trypact import Branch, saga
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
 from tests.sdk.languages.abilities.participants import command_of
+from tests.sdk.languages.pay_later import PAGE
 from tests.sdk.languages.provider import CARD_LIMIT_CENTS, Card, Fault, Provider
 from tests.sdk.languages.values import Fronts
 from tests.support import cli
@@ -29,7 +30,6 @@ from tests.support.language_services import (
     install_fence,
 )
 from tests.support.pages import sections
-from tests.support.payment_example import PAGE
 from tests.support.repository import ROOT
 from tests.support.servers.process import free_address, free_port, start_coordinator
 from tests.support.waiting import SECONDS_MAX, until, until_settled

@@ -19,7 +19,6 @@ import pytest
 from tests.sdk.languages.wallet import QUICK_JVM
 from tests.support.language_services import TOOL_SECONDS_MAX, execute
 from tests.support.pages import Block
-from tests.support.payment_example import check_payment_cases
 from tests.support.repository import read
 from tests.support.sandbox import Sandbox
 from tests.support.sessions import documented_session
@@ -32,6 +31,7 @@ from tests.system.examples.released import (
     released_programs,
     repair,
 )
+from tests.system.examples.released_payment import check_payment_cases
 from tests.system.examples.released_services import SERVICES, Example, with_ending
 from tests.system.examples.terminal import CommandFailed, Terminal, program_case
 

@@ -1,4 +1,4 @@
-"""Runs the cases of the payment example that its guide lists."""
+"""Runs the cases that the guide of the last release lists for its payment example."""
 
 import re
 import shutil

@@ -1,0 +1,4 @@
+package payment;
+
+/** The payload of all four actions. */
+record Order(String item, long cents) {}

@@ -1,0 +1,65 @@
+package payment;
+
+import com.fasterxml.jackson.annotation.JsonProperty;
+import java.time.Duration;
+import org.springframework.http.ResponseEntity;
+import org.springframework.web.bind.annotation.DeleteMapping;
+import org.springframework.web.bind.annotation.PathVariable;
+import org.springframework.web.bind.annotation.PutMapping;
+import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.bind.annotation.RequestHeader;
+import org.springframework.web.bind.annotation.RestController;
+import trypact.Decision;
+import trypact.client.Branch;
+import trypact.client.Client;
+import trypact.client.Outcome;
+import trypact.client.RequestRefused;
+
+@RestController
+class OrderController {
+  private static final long PRICE_CENTS = 1200;
+
+  record Cart(String item) {}
+
+  record Placed(boolean paid, @JsonProperty("pay_at") String payAt) {}
+
+  private final Client client;
+
+  OrderController(Client client) {
+    this.client = client;
+  }
+
+  @PutMapping("/orders/{number}")
+  Placed place(@RequestHeader long buyer, @PathVariable long number, @RequestBody Cart cart) {
+    Order order = new Order(cart.item(), PRICE_CENTS);
+    Duration retryFor = Duration.ofSeconds(10);
+    Outcome outcome =
+        client
+            .transaction("order", ownXid(buyer, number))
+            .timeout(Duration.ofMinutes(30))
+            .start(
+                Branch.tcc("shop.hold", order).retryFor(retryFor),
+                Branch.tcc("shop.place", order).after("hold").retryFor(retryFor),
+                Branch.saga("shop.open", order).after("place").retryFor(retryFor),
+                Branch.saga("shop.paid", order).after("open"));
+    return new Placed(outcome.decision() == Decision.CONFIRM, outcome.result("open", String.class));
+  }
+
+  @DeleteMapping("/orders/{number}")
+  ResponseEntity<?> withdraw(@RequestHeader long buyer, @PathVariable long number) {
+    try {
+      client.cancel(ownXid(buyer, number), "withdrawn");
+      return ResponseEntity.noContent().build();
+    } catch (RequestRefused refused) {
+      if (refused.code().equals("ALREADY_CONFIRMED")) {
+        return ErrorResponses.error(409, "already_paid");
+      }
+      throw refused;
+    }
+  }
+
+  /** Names an order of this buyer only. A real shop takes the buyer from the session. */
+  private static String ownXid(long buyer, long number) {
+    return "order-" + buyer + "-" + number;
+  }
+}
