@@ -25,7 +25,7 @@ SHOWN_URL = "mysql://shop@127.0.0.1:3306/seata"
 
 
 def test_at_sample_buys_what_the_balance_covers(sandbox: Sandbox, mariadb_url: str) -> None:
-    constraints, file, purchase = sections("docs/explanation/coming-from.md")[
+    constraints, file, purchase = sections("docs/explanation/coming-from-seata.md")[
         "From Seata's AT mode"
     ]
     (sandbox.folder / "shop.toml").write_text(file.text.replace(SHOWN_URL, mariadb_url))

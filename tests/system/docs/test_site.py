@@ -142,3 +142,23 @@ def test_site_fits_a_phone_and_searches_without_other_hosts(
         page.get_by_placeholder("Search").fill(word)
         page.locator(f"{result}:not(.md-nav__link)").first.wait_for()
     assert [url for url in requested if url.startswith("http") and address not in url] == []
+
+
+def test_site_search_finds_the_terms_of_other_projects(chromium: Browser, address: str) -> None:
+    page = chromium.new_page(viewport={"width": 400, "height": 800})
+    page.set_default_timeout(300_000)
+    page.goto(f"{address}/docs/how-to/participants.html")
+    page.locator("header label[for=__search]").click()
+
+    # Consecutive searches lead to different pages, so that an earlier result cannot match.
+    for words, project in [
+        ("workflow id reuse policy", "temporal"),
+        ("fence log clean period", "seata"),
+        ("search attributes", "temporal"),
+        ("durable sleep", "dbos"),
+        ("start to close timeout", "temporal"),
+        ("awakeable", "restate"),
+        ("TransCronInterval", "dtm"),
+    ]:
+        page.get_by_placeholder("Search").fill(words)
+        page.locator(f"a[href*='coming-from-{project}.html']:not(.md-nav__link)").first.wait_for()
