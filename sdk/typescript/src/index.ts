@@ -1,3 +1,6 @@
+// The package is compiled only to CommonJS, so that `import` and `require` load the same classes and
+// the same AsyncLocalStorage. Node finds the names for `import` in the code that tsc emits here.
+
 export type { Action, Handler, MessageAction } from "./actions.js";
 export { PENDING, Refuse, Reserved, ResultTooLarge, RetryLater } from "./answers.js";
 export { AlreadyCompleted, CancelledBeforeCompletion } from "./answers.js";
@@ -17,3 +20,6 @@ export type { CallOptions, OutgoingCall, PropagatingFetch, RequestHeaders } from
 export { beginCall, type IncomingRequest, optional, outside, propagating } from "./propagation.js";
 export type { Branch, BranchOutcome, BranchState, Decision, Kind } from "./transaction.js";
 export type { DeliverOn, Outcome, State } from "./transaction.js";
+
+/** For `import trypact from "trypact"` in code that is compiled to CommonJS. @internal */
+export * as default from "./index.js";

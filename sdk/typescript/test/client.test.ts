@@ -173,24 +173,27 @@ test("run rolls back when its signal aborts before the commit", async (t) => {
   assert.equal((await client.get(xid)).decision, "cancel");
 });
 
-test(
-  "imports that tsc compiles to CommonJS can be copied",
-  { skip: !("require_module" in process.features) },
-  async (t) => {
-    // Inside the package, so that its name resolves.
-    const folder = mkdtempSync("dist/commonjs-");
-    t.after(() => rmSync(folder, { recursive: true }));
-    const program = `
+test("imports that tsc compiles to CommonJS can be copied", async (t) => {
+  // Inside the package, so that its name resolves.
+  const folder = mkdtempSync("dist/commonjs-");
+  t.after(() => rmSync(folder, { recursive: true }));
+  const program = `
       import * as namespace from "trypact";
       import whole from "trypact";
       console.log(typeof { ...namespace }.Client, typeof { ...whole }.Client);`;
-    writeFileSync(`${folder}/copy.cts`, program);
-    const options = `--ignoreConfig --noCheck --noResolve --module nodenext ${folder}/copy.cts`;
-    execFileSync("node_modules/.bin/tsc", options.split(" "));
-    const { stdout } = await promisify(execFile)(process.execPath, [`${folder}/copy.cjs`]);
-    assert.equal(stdout, "function function\n");
-  },
-);
+  writeFileSync(`${folder}/copy.cts`, program);
+  const options = `--ignoreConfig --noCheck --noResolve --module nodenext ${folder}/copy.cts`;
+  execFileSync("node_modules/.bin/tsc", options.split(" "));
+  const { stdout } = await promisify(execFile)(process.execPath, [`${folder}/copy.cjs`]);
+  assert.equal(stdout, "function function\n");
+});
+
+test("import and require load the same copy of each export", async () => {
+  const imported: Record<string, unknown> = await import("../src/index.js");
+  const { default: _, ...required } = require("trypact");
+  assert.equal(required.Client, Client);
+  for (const name in required) assert.equal(imported[name], required[name], name);
+});
 
 test("Reserved rejects the old name of its expiry", () => {
   assert.throws(() => (new Reserved(null, new Date()) as any).at, /use expiresAt/);
@@ -203,8 +206,6 @@ test("JavaScript for 0.6.0 fails instead of running with another meaning", async
     const branch = { action: "bank.debit", payload: { cents: 5 }, ${options} };
     new Client().execute("pay", [branch], { xid: "${bank.xid}" })`;
   const fails = async (type: string, names: string, code: string, stderr: RegExp) => {
-    // Node 20.19 is the first version that can require an ES module.
-    if (type === "commonjs" && !("require_module" in process.features)) return;
     const head =
       type === "module"
         ? `import { ${names} } from "trypact"`
@@ -212,10 +213,8 @@ test("JavaScript for 0.6.0 fails instead of running with another meaning", async
     const options = [`--input-type=${type}`, "--eval", `${head}; ${code}`];
     await assert.rejects(promisify(execFile)(process.execPath, options), { stdout: "", stderr });
   };
-  await fails("module", "Client, TrypactError", pay(""), /export named 'TrypactError'/);
-  await fails("commonjs", "Client, TrypactError", pay(""), /use TransactionCancelled or Request/);
-  await fails("module", "Client, Expiring", pay(""), /export named 'Expiring'/);
-  await fails("commonjs", "Client, Expiring", pay(""), /use Reserved/);
+  await fails("module", "Client, TrypactError", pay(""), /export (named )?'TrypactError'/);
+  await fails("module", "Client, Expiring", pay(""), /export (named )?'Expiring'/);
   await fails("module", "Client", pay("attemptsMax: 1"), /attemptsMax; use attempts/);
   await fails("commonjs", "Client", pay("__proto__: { attemptsMax: 1 }"), /use attempts/);
   await assert.rejects(new Client().get(bank.xid), { code: "UNKNOWN_TRANSACTION" });

@@ -6,7 +6,6 @@ import { once } from "node:events";
 import { createServer } from "node:http";
 import { createInterface } from "node:readline";
 import { test, type TestContext } from "node:test";
-import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
 import { Client, Participant } from "../src/index.js";
@@ -99,7 +98,7 @@ test("register rejects wrong arguments at once", (t) => {
 test("heartbeats do not keep a process alive", async () => {
   const program = `
     import { createServer } from "node:http";
-    import { Participant } from "${new URL("../src/index.js", import.meta.url)}";
+    import { Participant } from "trypact";
     const shop = new Participant({ run() {}, query() {} });
     shop.message("idle.work", { async deliver() {} });
     const instance = shop.register(createServer().listen(0, "127.0.0.1").unref(), "${ANY_URL}");
@@ -109,7 +108,7 @@ test("heartbeats do not keep a process alive", async () => {
 });
 
 test("workers of a cluster share a URL, and no order fails when one stops or dies", async (t) => {
-  const program = fileURLToPath(new URL("cluster.js", import.meta.url));
+  const program = require.resolve("./cluster.mjs");
   const primary = spawn(process.execPath, [program], { stdio: ["ignore", "pipe", "inherit"] });
   t.after(() => primary.kill());
   const lines: string[] = [];

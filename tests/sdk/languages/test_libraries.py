@@ -178,7 +178,7 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
             [
                 TS_EXAMPLE / "seats.ts",
                 *TS_ORDERS.glob("*.ts"),
-                *TS_LIBRARY.glob("test/*.ts"),
+                *TS_LIBRARY.glob("test/*ts"),
                 *TS_RECIPES.glob("*.ts"),
             ],
         ),
