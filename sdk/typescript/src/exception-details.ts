@@ -4,6 +4,7 @@ import { hostname } from "node:os";
 import { basename, dirname } from "node:path";
 
 import { causes } from "./fence.js";
+import { isObject } from "./realms.js";
 
 // The coordinator keeps no more than this, and rejects a very large answer.
 const MESSAGE_CHARACTERS_MAX = 1024;
@@ -19,7 +20,7 @@ interface Frame {
 
 /** Returns the field `exception_details` of an answer. */
 export function detailsOf(error: unknown): Partial<Frame> & { message: string; host: string } {
-  const message = error instanceof Object ? (error as Error).message : error;
+  const message = isObject(error) ? (error as Error).message : error;
   return {
     ...causes(error).map(applicationFrame).find(Boolean),
     message: typeof message === "string" ? message.slice(0, MESSAGE_CHARACTERS_MAX) : "",

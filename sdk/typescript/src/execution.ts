@@ -14,6 +14,7 @@ import { refuseAsNoPivot, runOrGiveUp } from "./local-pivot.js";
 import { Locked } from "./lock-waits.js";
 import type { Log } from "./log.js";
 import { watchForLostRefusals } from "./lost-refusals.js";
+import { isError } from "./realms.js";
 import { type Scope, scope } from "./run.js";
 
 const REFUSE_INSTEAD = "to refuse, throw new Refuse(reason)";
@@ -161,7 +162,7 @@ export class Execution<C> {
     this.#hasRun = true;
     const ending = await handling.catch((error) => error);
     const isRefusal = ending instanceof Refuse;
-    const isAnswer = isRefusal || !(ending instanceof Error);
+    const isAnswer = isRefusal || !isError(ending);
     if (!(ending instanceof RetryLater || isLockTimeout(ending))) {
       await interruptions.check(isAnswer);
     }
@@ -175,7 +176,7 @@ export class Execution<C> {
     const { xid, branchId, operation } = this.request.call;
     const isTry = operation === "try";
     // A Refuse that is returned instead of thrown must not become a success.
-    if (result instanceof Error) throw result;
+    if (isError(result)) throw result;
     rejectFalse(result, isTry ? REFUSE_INSTEAD : RETRY_INSTEAD);
     if (result === PENDING) return session.call("trypact_pending", this.#call);
     const json = await session.storable(stringifyResult(isTry ? valueOf(result) : null));
@@ -224,7 +225,7 @@ export async function complete<C>(
 function answerOf(result: unknown): object {
   rejectFalse(result, STAYS_PENDING);
   if (result instanceof Refuse) return { refused: result.reason, failed: result.failed };
-  if (result instanceof Error) throw result;
+  if (isError(result)) throw result;
   const ok = valueOf(result) ?? null;
   return result instanceof Reserved ? { ok, expires_at: result.expiresAt.toISOString() } : { ok };
 }

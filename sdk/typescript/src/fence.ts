@@ -9,6 +9,7 @@ import { guard, writesNothingAtCommit } from "./guards.js";
 import { Loan, type OnError } from "./loan.js";
 import type { Done, LocalTransactions, Work } from "./local-transactions.js";
 import { LockWaits } from "./lock-waits.js";
+import { isObject } from "./realms.js";
 import { asNewSender, lendRunner, queryRunnerOf } from "./typeorm.js";
 
 /** The database has not responded, or has rejected the commit. */
@@ -130,7 +131,7 @@ function hasCode(error: unknown, wanted: string[]): boolean {
 
 /** Returns an error and the errors that it wraps. */
 export function causes(error: unknown, depth = 0): Failure[] {
-  if (!(error instanceof Object) || depth === 32) return [];
+  if (!isObject(error) || depth === 32) return [];
   const { cause, original, meta } = error as Failure;
   return [error as Failure, ...causes(cause ?? original ?? meta?.driverAdapterError, depth + 1)];
 }

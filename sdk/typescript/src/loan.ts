@@ -6,6 +6,8 @@
 
 import { setImmediate } from "node:timers/promises";
 
+import { isError } from "./realms.js";
+
 export type OnError = (error: unknown, elapsedMs: number) => void;
 
 const ENDED = "trypact: the handler has ended, so its connection is gone";
@@ -47,7 +49,7 @@ export class Loan {
       // One operation of an ORM can have several statements.
       await Promise.allSettled(this.#inFlight);
     }
-    if (this.#mistake) throw result instanceof Error ? result : this.#mistake;
+    if (this.#mistake) throw isError(result) ? result : this.#mistake;
     return result;
   }
 

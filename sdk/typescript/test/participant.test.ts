@@ -3,6 +3,7 @@ import { execFile, execFileSync } from "node:child_process";
 import { buffer } from "node:stream/consumers";
 import { test } from "node:test";
 import { promisify } from "node:util";
+import { runInNewContext } from "node:vm";
 
 import callbackMysql from "mysql2";
 import type mysql from "mysql2/promise";
@@ -497,4 +498,15 @@ test("JSON keeps the digits of all numbers", () => {
   assert.throws(() => Number(long), TypeError);
   assert.equal(stringify(parse(text)), text);
   assert.deepEqual(parse("[5.10, 1.0, 1E2, 0.0]"), [5.1, 1, 100, 0]);
+});
+
+test("handler fails with an error of another realm, as Node's errors are under Jest", async (t) => {
+  const bank = new Bank(t);
+  const foreign = runInNewContext('new TypeError("fetch failed")');
+  for (const ending of [async () => foreign, () => Promise.reject(foreign)]) {
+    bank.finishTry = ending;
+    const answer = await (await bank.fetch(signed(bank.body("try")))).text();
+    assert.match(answer, /"handler_failed".*"exception":"TypeError".*"message":"fetch failed"/);
+  }
+  assert.deepEqual(await bank.effects(), []);
 });
