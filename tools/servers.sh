@@ -127,7 +127,7 @@ install_go_linter revive github.com/mgechev/revive v1.17.1
 
 # Install the packages again when the lock file is newer than npm's record of the installation.
 for packages in sdk/typescript sdk/typescript/recipes \
-    examples/typescript examples/typescript/orders; do
+    examples/typescript examples/typescript/orders tests/sdk/languages/jest_project; do
     installed="$packages/node_modules/.package-lock.json"
     if command -v npm >/dev/null && ! [ "$installed" -nt "$packages/package-lock.json" ]; then
         echo "==> installing the packages of $packages (npm ci)" >&2

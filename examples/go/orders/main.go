@@ -38,22 +38,31 @@ func newParticipant(dsn string) (*trypact.Participant[*gorm.DB], error) {
 	return trypact.NewParticipantWith(transactions, "")
 }
 
-func run() error {
-	participant, err := newParticipant(os.Getenv("DATABASE_URL"))
+// newService returns the routes, and the participant that the caller must register.
+func newService(dsn string) (http.Handler, *trypact.Participant[*gorm.DB], error) {
+	participant, err := newParticipant(dsn)
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
 	trypact.LocalPivot(participant, "order.save",
 		func(_ context.Context, tx *gorm.DB, call trypact.Call[Sale]) (any, error) {
 			return saveOrder(tx, call.Xid, call.Payload)
 		})
-	_, checks, err := newPool(os.Getenv("DATABASE_URL"), 1)
+	_, checks, err := newPool(dsn, 1)
+	if err != nil {
+		return nil, nil, err
+	}
+	routes := http.NewServeMux()
+	routes.Handle("/trypact", participant)
+	routes.Handle("POST /orders", checkout(trypact.NewClient(), checks))
+	return routes, participant, nil
+}
+
+func run() error {
+	routes, participant, err := newService(os.Getenv("DATABASE_URL"))
 	if err != nil {
 		return err
 	}
-	http.Handle("/trypact", participant)
-	http.Handle("POST /orders", checkout(trypact.NewClient(), checks))
-
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	address := "127.0.0.1:" + cmp.Or(os.Getenv("PORT"), "8081")
@@ -62,7 +71,7 @@ func run() error {
 		return err
 	}
 	log.Printf("order is listening on %s", address)
-	server := &http.Server{ReadTimeout: 30 * time.Second}
+	server := &http.Server{Handler: routes, ReadTimeout: 30 * time.Second}
 	go func() {
 		log.Print(server.Serve(listener))
 		stop()

@@ -1,24 +1,8 @@
 // The service `order` turns a cart into a paid order, with TypeORM on PostgreSQL or MySQL.
 // Its tables and the two other services are in examples/checkout.
 
-import express from "express";
-import { Participant } from "trypact";
-import { checkout } from "./checkout.js";
+import { app, participant } from "./app.js";
 import { checks, source } from "./database.js";
-import { parseSale, saveOrder } from "./orders.js";
-
-const participant = new Participant({
-  run: (work) => source.transaction(work),
-  query: (manager, ...statement) => manager.sql(...statement),
-});
-participant.localPivot("order.save", {
-  parse: parseSale,
-  try: (tx, call) => saveOrder(tx, call.xid, call.payload),
-});
-
-const app = express();
-app.post("/trypact", participant.listener);
-app.post("/orders", express.json({ limit: "32kb" }), checkout);
 
 const port = Number(process.env.PORT ?? 8081);
 const server = app.listen(port, "127.0.0.1", (error) => {

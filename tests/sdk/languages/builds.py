@@ -11,6 +11,7 @@ GO_RECIPES = GO_LIBRARY / "integration" / "recipes"
 TS_LIBRARY, TS_EXAMPLE = ROOT / "sdk" / "typescript", ROOT / "examples" / "typescript"
 TS_RECIPES = TS_LIBRARY / "recipes"
 GO_ORDERS, TS_ORDERS = GO_EXAMPLE / "orders", TS_EXAMPLE / "orders"
+JEST_PROJECT = ROOT / "tests" / "sdk" / "languages" / "jest_project"
 
 
 def go(folder: Path, *arguments: str, **variables: str) -> str:

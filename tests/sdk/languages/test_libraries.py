@@ -13,6 +13,7 @@ from tests.sdk.languages.builds import (
     GO_LIBRARY,
     GO_ORDERS,
     GO_RECIPES,
+    JEST_PROJECT,
     TS_EXAMPLE,
     TS_LIBRARY,
     TS_ORDERS,
@@ -186,7 +187,9 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
     ids=["go", "typescript"],
 )
 def test_readme_shows_only_code_that_is_compiled(library: Path, programs: list[Path]) -> None:
-    blocks = re.findall(r"(?ms)^```(?:go|ts)\n(.*?)^```", (library / "README.md").read_text())
+    # test_installs.py runs the block that begins with its file's name.
+    pattern = r"(?ms)^```(?:go|ts)\n(?!// src/)(.*?)^```"
+    blocks = re.findall(pattern, (library / "README.md").read_text())
     code = " ".join(word for program in programs for word in program.read_text().split())
 
     assert blocks
@@ -196,8 +199,8 @@ def test_readme_shows_only_code_that_is_compiled(library: Path, programs: list[P
 @pytest.mark.reads_repository
 @pytest.mark.parametrize(
     "folder",
-    [TS_LIBRARY, TS_EXAMPLE, TS_ORDERS, TS_RECIPES],
-    ids=["library", "example", "orders", "recipes"],
+    [TS_LIBRARY, TS_EXAMPLE, TS_ORDERS, TS_RECIPES, JEST_PROJECT],
+    ids=["library", "example", "orders", "recipes", "jest"],
 )
 def test_node_packages_are_pinned_by_hash(folder: Path) -> None:
     packages = json.loads((folder / "package-lock.json").read_text())["packages"]
