@@ -125,9 +125,22 @@ groups:
             Replace the files of `tls-cert` and `tls-key`. The coordinator reads them again.
 
       - alert: TrypactDecidedTransactionsDelayed
+        # The age counts from the start, which for an order that is paid later is long before the
+        # decision. So the oldest transaction must be the same as five minutes ago, which shows in
+        # the time of its start.
         expr: >-
-          max by (job)
-          (trypact_oldest_open_transaction_age_seconds{state=~"confirming|cancelling"}) > 300
+          max by (job) (
+            trypact_oldest_open_transaction_age_seconds{state=~"confirming|cancelling"} > 300
+            and on (job, state) abs(
+              min by (job, state) (
+                timestamp(trypact_oldest_open_transaction_age_seconds)
+                - trypact_oldest_open_transaction_age_seconds
+              ) - min by (job, state) (
+                timestamp(trypact_oldest_open_transaction_age_seconds offset 5m)
+                - trypact_oldest_open_transaction_age_seconds offset 5m
+              )
+            ) < 15
+          )
         for: 1m
         labels: {severity: page}
         annotations:
@@ -136,10 +149,15 @@ groups:
             List with `trypact tx list --state CONFIRMING` or CANCELLING, then use `tx explain`.
 
       - alert: TrypactNoTransactionsSettling
+        # Orders that wait for their payment are healthy, and each has a pending Try.
         expr: >-
           rate(trypact_transactions_started_total[5m]) > 0
           and on (job, instance)
           sum by (job, instance) (rate(trypact_transactions_settled_total[5m])) == 0
+          unless on (job, instance)
+          sum by (job, instance)
+          (rate(trypact_branch_attempts_total{operation="try", outcome="pending"}[5m]))
+          >= on (job, instance) rate(trypact_transactions_started_total[5m])
         for: 2m
         labels: {severity: page}
         annotations:

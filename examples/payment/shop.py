@@ -116,7 +116,7 @@ def place(xid: OwnXid, item: Annotated[str, Body(embed=True)]) -> dict[str, obje
         outcome = client.execute("order", branches, xid=xid, timeout=1800, wait_until="pending")
     except errors.TransactionFailed:  # It is final, so a retry needs another number.
         raise HTTPException(409, "cancelled") from None
-    return {"paid": outcome.confirmed, "pay_at": outcome.result("open")}
+    return {"paid": True} if outcome.confirmed else {"pay_at": outcome.result("open")}
 
 
 @app.delete("/orders/{number}", status_code=204)

@@ -97,7 +97,8 @@ app.put("/orders/:number", async (request, response) => {
     { action: "shop.paid", kind: "saga", payload, after: ["open"] },
   ];
   const outcome = await client.start("order", branches, { xid, timeoutMs: 30 * 60_000 });
-  response.json({ paid: outcome.decision === "confirm", pay_at: outcome.result("open") });
+  const isPaid = outcome.decision === "confirm";
+  response.json(isPaid ? { paid: true } : { pay_at: outcome.result("open") });
 });
 
 app.delete("/orders/:number", async (request, response) => {
@@ -131,9 +132,8 @@ function failureOf(error: unknown): [number, string] {
   if (error instanceof TransactionCancelled) {
     return [409, error.code === "BRANCH_REFUSED" ? error.reason : "cancelled"];
   }
-  if (error instanceof RequestRefused) {
-    if (error.code === "ALREADY_CONFIRMED") return [410, "paid_long_ago"];
-    if (error.code === "XID_CONFLICT") return [422, "number_reused"];
+  if (error instanceof RequestRefused && error.code === "XID_CONFLICT") {
+    return [422, "number_reused"];
   }
   console.error(error);
   return [503, "retry"];

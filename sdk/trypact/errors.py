@@ -130,7 +130,8 @@ __all__ = [
 class TransactionCancelled(TrypactError):
     """The transaction was cancelled.
 
-    The Cancels of its branches may still be in progress; `client.wait(xid)` waits for them.
+    The Cancels of its branches may still be in progress. `client.wait(xid)` waits for them, unless
+    one is stuck or pending.
 
     Attributes:
         outcome: the state of the transaction and its branches.

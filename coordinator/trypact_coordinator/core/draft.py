@@ -291,7 +291,10 @@ class Draft:
             self.decide(Decision.CANCEL, Cancellation(CancelCause.CLOCK_STEP))
             return
         cancellation = Cancellation(CancelCause.DEADLINE)
-        trying = [branch for branch in self.branches if branch.state is TRYING]
+        # Recovery marks every unsent Try as TRYING, but one that still waits for its `after` has
+        # not caused the delay.
+        done = {branch.spec.id for branch in self.branches if branch.state in _TRY_DONE}
+        trying = [b for b in self.branches if b.state is TRYING and done.issuperset(b.spec.after)]
         if trying:
             last = max(trying, key=lambda branch: (not branch.pending, bool(branch.reason)))
             cancellation = Cancellation.by_branch(CancelCause.DEADLINE, last)

@@ -51,9 +51,12 @@ func place(r *http.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	if outcome.Decision == trypact.DecisionConfirm {
+		return map[string]any{"paid": true}, nil
+	}
 	var page string
 	err = outcome.Result("open", &page)
-	return map[string]any{"paid": outcome.Decision == trypact.DecisionConfirm, "pay_at": page}, err
+	return map[string]any{"pay_at": page}, err
 }
 
 func withdraw(r *http.Request) (any, error) {
@@ -98,8 +101,6 @@ func failureOf(err error) (int, string) {
 		return http.StatusConflict, cancelled.Reason
 	case errors.As(err, &cancelled):
 		return http.StatusConflict, "cancelled"
-	case errors.As(err, &refused) && refused.Code == "ALREADY_CONFIRMED":
-		return http.StatusGone, "paid_long_ago"
 	case errors.As(err, &refused) && refused.Code == "XID_CONFLICT":
 		return http.StatusUnprocessableEntity, "number_reused"
 	}

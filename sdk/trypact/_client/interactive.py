@@ -262,6 +262,11 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
         self._observer = observer
         self._is_independent = is_independent
         self._wait_until = parse_wait_until(wait_until)
+        if self._wait_until == initiator_pb2.WAIT_UNTIL_PENDING:
+            raise errors.InvalidRequest(
+                "wait_until='pending' applies only to `execute`, because a block waits for the "
+                "result of each of its Tries"
+            )
         # The coordinator has accepted a Begin or Try of this block.
         self._begun = False
         # The number of requests in flight or without a response that may have begun it. A rejected

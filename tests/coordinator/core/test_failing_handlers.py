@@ -8,6 +8,7 @@ from trypact_coordinator.core.events import (
     Answered,
     Ok,
     Pending,
+    Recovered,
     Retry,
     TimerFired,
     Unknown,
@@ -15,7 +16,15 @@ from trypact_coordinator.core.events import (
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.step import begin, step
-from trypact_coordinator.core.transaction import BranchSpec, Failure, Kind, Spec, State, Transaction
+from trypact_coordinator.core.transaction import (
+    BranchSpec,
+    Failure,
+    Kind,
+    Operation,
+    Spec,
+    State,
+    Transaction,
+)
 
 HOUR_MS = 3_600_000
 RAISED = Unknown("KeyError", Failure.HANDLER_FAILED)
@@ -68,6 +77,25 @@ def test_declared_budget_still_limits_a_try_that_has_been_pending():
     answers: list[Answer] = [Pending(), RAISED, RAISED]
 
     assert run(replace(STEP, attempts_max=2), answers).state is State.CANCELLING
+
+
+def test_budget_of_time_starts_again_after_a_pending_answer():
+    branch = replace(STEP, retry_for_ms=10_000)
+    two_errors_minutes_apart: list[Answer] = [RAISED, *[Pending()] * 6, RAISED]
+
+    assert run(branch, two_errors_minutes_apart).state is State.TRYING
+
+
+def test_deadline_blames_the_pending_try_and_not_its_unsent_follower_after_a_reload():
+    follower = BranchSpec("b", Kind.SAGA, "p.ship", after=("a",))
+    tx = begin(Spec("x", "n", HOUR_MS, b""), (STEP, follower), 1, 1, Policy()).transaction
+    for event in Answered("a", Operation.TRY, 1, Pending()), Recovered(1):
+        tx = step(tx, event, 2, Policy()).transaction
+
+    tx = step(tx, TimerFired(), tx.deadline_at, Policy()).transaction
+
+    assert tx.cancellation is not None
+    assert (tx.cancellation.branch_id, tx.failed_branch_id) == ("a", "")
 
 
 def test_cancel_is_never_given_up():

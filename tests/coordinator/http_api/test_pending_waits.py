@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -9,6 +10,7 @@ import trypact
 from trypact import errors, saga, tcc
 from trypact.contrib.http import status_of
 from trypact.v1 import admin_pb2, transaction_pb2
+from trypact_coordinator.server.http_api import exchange
 
 from tests.support.harness import Harness, run_harness
 from tests.support.http_api import serve_http
@@ -59,6 +61,9 @@ async def test_execute_waits_for_settlement_when_nothing_is_pending(
     confirm = harness.participant.hold("hold", "Confirm")
     placing = asyncio.create_task(place(client))
     await harness.participant.called("hold", "Confirm")
+    # This reply follows any reply that the decision has caused.
+    assert (await client.wait("x", "decided")).state is trypact.State.CONFIRMING
+    assert not placing.done()
     confirm.set()
 
     assert (await placing).state is trypact.State.CONFIRMED
@@ -88,11 +93,15 @@ async def test_duplicate_gets_the_same_reply_while_the_pending_try_fails(
     assert (duplicate.state, duplicate.result("open")) == (trypact.State.TRYING, "page")
 
 
-async def test_execute_rejects_a_key_or_store_and_starts_nothing(client: trypact.Client) -> None:
+async def test_client_rejects_a_key_store_or_block_and_starts_nothing(
+    client: trypact.Client,
+) -> None:
     with pytest.raises(errors.InvalidRequest, match="needs xid instead of key"):
         await client.execute("order", ORDER, key="x", wait_until="pending")
     with pytest.raises(errors.InvalidRequest, match="store cannot be used"):
         await client.execute("order", ORDER, xid="x", store=lambda *_: 1, wait_until="pending")
+    with pytest.raises(errors.InvalidRequest, match="applies only to `execute`"):
+        client.transaction("order", xid="x", wait_until="pending")
 
     assert (await client.decision("x")).decision is trypact.Decision.UNKNOWN
 
@@ -159,6 +168,28 @@ async def test_pending_cancel_ends_a_wait_for_settlement(
     assert (response.status_code, response.json()["stuck_after_decision"]) == (202, True)
     assert isinstance(new_attempt, errors.ParticipantUnavailable)
     assert await client.last_xid("x") == "x"
+
+
+async def test_request_for_settlement_succeeds_when_the_refund_ends_during_its_pause(
+    harness: Harness,
+    client: trypact.Client,
+    http: httpx.AsyncClient,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def finish_refund(seconds: float) -> None:
+        await client.report("x", "open", "cancel")
+        await harness.coordinator._driver.wait("x", lambda tx: tx.settled)
+
+    harness.participant.on("open", "Cancel", pends())
+    harness.participant.on("paid", "Try", refuses("declined"))
+    with pytest.raises(errors.TransactionCancelled):
+        await place(client)
+    during_pause = SimpleNamespace(sleep=finish_refund, timeout=asyncio.timeout)
+    monkeypatch.setattr(exchange, "asyncio", during_pause)
+
+    response = await http.post("x/rollback?until=settled", headers=PATIENT)
+
+    assert (response.status_code, response.json()["state"]) == (200, "cancelled")
 
 
 @pytest.mark.long

@@ -52,7 +52,9 @@ class Order:
 
     @property
     def pages(self) -> set[str]:
-        return {body["pay_at"] for status, body in self.placings if status == 200}
+        return {
+            body["pay_at"] for status, body in self.placings if status == 200 and "pay_at" in body
+        }
 
 
 def _uvicorn(module: str, port: int) -> list[str | Path]:
@@ -185,7 +187,7 @@ class Shop(AsyncExitStack):
         status, body = await self.place(order)
         assert (status, body) == (
             200,
-            {"paid": False, "pay_at": (await self.payment(order))["url"]},
+            {"pay_at": (await self.payment(order))["url"]},
         )
         return order
 
@@ -251,7 +253,7 @@ class Shop(AsyncExitStack):
         state, status = await self.ending(order)
         is_paid = state == "paid"
         failures = [reason for status, reason in order.placings if status == 409]
-        successes = [body for status, body in order.placings if status == 200 and body["paid"]]
+        successes = [body for status, body in order.placings if status == 200 and "paid" in body]
         faults = {
             "the order is still unpaid": state == "unpaid",
             "the payment differs from the order": is_paid != (status in ("paid", "refunding")),

@@ -101,7 +101,7 @@ async def double_click(shop: Shop) -> None:
     await shop.pay(order)
 
     await shop.until_ending(order, *PAID)
-    assert await shop.place(order) == (200, first[1] | {"paid": True})
+    assert await shop.place(order) == (200, {"paid": True})
     assert await shop.withdraw(order) == ALREADY_PAID
 
 

@@ -22,6 +22,8 @@ Series = dict[str, str | None]
 AVAILABLE = "trypact_participant_available{participant=inventory}"
 REJECTIONS = "trypact_participant_outage_rejections{participant=inventory}"
 OUTBOX_AGE = "trypact_outbox_oldest_message_age_seconds{trypact_name=orders}"
+PENDING_TRIES = "trypact_branch_attempts_total{operation=try,outcome=pending}"
+CANCELLING_AGE = "trypact_oldest_open_transaction_age_seconds{state=cancelling}"
 
 HEALTHY: Series = {
     "up": "1+0x90",
@@ -51,6 +53,7 @@ HEALTHY: Series = {
     "trypact_oldest_open_transaction_age_seconds{state=confirming}": "1+0x90",
     "trypact_oldest_open_transaction_age_seconds{state=confirmed}": "20+0x90",
     "trypact_transactions_started_total": "0+100x90",
+    PENDING_TRIES: "0+20x90",
     "trypact_transactions_settled_total{outcome=confirmed}": "0+99x90",
     "trypact_transactions_settled_total{outcome=cancelled}": "0+1x90",
     "trypact_transactions_failed_total{participant=inventory}": "0+0x90",
@@ -295,6 +298,38 @@ def test_monitor_page_lists_each_alert_under_its_severity() -> None:
 @pytest.mark.promtool
 def test_no_alert_fires_for_healthy_coordinator(tmp_path: Path) -> None:
     assert run_promtool_test(tmp_path, {}, {}) == ""
+
+
+@pytest.mark.promtool
+@pytest.mark.parametrize(
+    "changes",
+    [
+        pytest.param(
+            {
+                "trypact_transactions_started_total": "7+0x29 8+0x60",
+                "trypact_transactions_settled_total{outcome=confirmed}": "7+0x90",
+                "trypact_transactions_settled_total{outcome=cancelled}": "0+0x90",
+                "trypact_transactions_rejected_total{reason=UNKNOWN_ACTION}": "0+0x90",
+                PENDING_TRIES: "_x30 1 2 3 3 4+0x3 5+0x7 6+0x15 7+0x28",
+            },
+            id="one unpaid order in a quiet shop",
+        ),
+        pytest.param(
+            {CANCELLING_AGE: "1+0x39 1800+10x20 0+0x29"}, id="a refund of three minutes at expiry"
+        ),
+        pytest.param({CANCELLING_AGE: "1803+0x90"}, id="unpaid orders expire all the time"),
+    ],
+)
+def test_no_alert_fires_for_orders_that_are_paid_later(changes: Series, tmp_path: Path) -> None:
+    assert run_promtool_test(tmp_path, changes, {}, range(300, 900, 60)) == ""
+
+
+@pytest.mark.promtool
+def test_alert_fires_when_the_cancel_of_an_expired_order_does_not_finish(tmp_path: Path) -> None:
+    summary = "A decided transaction has not settled after 36m 40s."
+    fires = {"TrypactDecidedTransactionsDelayed": summary}
+
+    assert run_promtool_test(tmp_path, {CANCELLING_AGE: "0+0x19 1800+10x70"}, fires) == ""
 
 
 @pytest.mark.parametrize("name", FAULTS)

@@ -22,11 +22,7 @@ class ErrorResponses {
 
   @ExceptionHandler
   ResponseEntity<?> refused(RequestRefused refused) {
-    return switch (refused.code()) {
-      case "ALREADY_CONFIRMED" -> error(410, "paid_long_ago");
-      case "XID_CONFLICT" -> error(422, "number_reused");
-      default -> unknown(refused);
-    };
+    return refused.code().equals("XID_CONFLICT") ? error(422, "number_reused") : unknown(refused);
   }
 
   @ExceptionHandler(OutcomeUnknown.class)

@@ -1,7 +1,7 @@
 package payment;
 
-import com.fasterxml.jackson.annotation.JsonProperty;
 import java.time.Duration;
+import java.util.Map;
 import org.springframework.http.ResponseEntity;
 import org.springframework.web.bind.annotation.DeleteMapping;
 import org.springframework.web.bind.annotation.PathVariable;
@@ -21,8 +21,6 @@ class OrderController {
 
   record Cart(String item) {}
 
-  record Placed(boolean paid, @JsonProperty("pay_at") String payAt) {}
-
   private final Client client;
 
   OrderController(Client client) {
@@ -30,7 +28,7 @@ class OrderController {
   }
 
   @PutMapping("/orders/{number}")
-  Placed place(@RequestHeader long buyer, @PathVariable long number, @RequestBody Cart cart) {
+  Map<String, ?> place(@RequestHeader long buyer, @PathVariable long number, @RequestBody Cart cart) {
     Order order = new Order(cart.item(), PRICE_CENTS);
     Duration retryFor = Duration.ofSeconds(10);
     Outcome outcome =
@@ -42,7 +40,8 @@ class OrderController {
                 Branch.tcc("shop.place", order).after("hold").retryFor(retryFor),
                 Branch.saga("shop.open", order).after("place").retryFor(retryFor),
                 Branch.saga("shop.paid", order).after("open"));
-    return new Placed(outcome.decision() == Decision.CONFIRM, outcome.result("open", String.class));
+    boolean isPaid = outcome.decision() == Decision.CONFIRM;
+    return isPaid ? Map.of("paid", true) : Map.of("pay_at", outcome.result("open", String.class));
   }
 
   @DeleteMapping("/orders/{number}")
