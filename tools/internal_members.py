@@ -13,8 +13,8 @@ INTERNAL = {
     "Delivery": "on_ack",
     "Environment": "history note open_transactions participant probed transactions",
     "Fence": (
-        "delete_expired dialect fail_batch groups_calls has_short_lock_waits identity inspect "
-        "is_async list_expired now run run_and_complete runs_local_commits schemas skip store"
+        "apply_once delete_expired dialect fail_batch groups_calls has_short_lock_waits identity "
+        "inspect is_async list_expired now run_and_complete runs_local_commits schemas skip store"
     ),
     "Inbox": "other_groups store_unreadable stored",
     "Outbox": "count_dead keys now oldest_age statements subscribe",

@@ -27,9 +27,9 @@ class DelayingFence(NoFence):
 
     seconds = CALL_SECONDS
 
-    def run(self, calls: Any, work: Any) -> Any:
+    def apply_once(self, calls: Any, work: Any) -> Any:
         threading.Event().wait(self.seconds)
-        return super().run(calls, work)
+        return super().apply_once(calls, work)
 
 
 async def serve_url(participant: trypact.Participant, coordinator: str) -> None:

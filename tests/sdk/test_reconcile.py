@@ -221,8 +221,8 @@ async def test_replay_stops_at_another_result_and_commits_nothing(site: Site) ->
     ("method", "error"),
     [
         ("inspect", FenceUnavailable("restarting")),
-        ("run", FenceUnavailable("restarting")),
-        ("run", trypact.RetryLater(0.1)),
+        ("apply_once", FenceUnavailable("restarting")),
+        ("apply_once", trypact.RetryLater(0.1)),
     ],
 )
 async def test_repair_repeats_requests_after_transient_errors(
@@ -248,8 +248,14 @@ async def test_concurrent_repairs_both_succeed(site: Site, monkeypatch: pytest.M
     async def has_repeated_a_replay() -> bool:
         return await site.audited_replays() > 2
 
-    apply, released, run = await lose_transfers(site, 2), threading.Event(), site.bank.fence.run
-    monkeypatch.setattr(site.bank.fence, "run", lambda *a: released.wait(SECONDS_MAX) and run(*a))
+    apply, released, run = (
+        await lose_transfers(site, 2),
+        threading.Event(),
+        site.bank.fence.apply_once,
+    )
+    monkeypatch.setattr(
+        site.bank.fence, "apply_once", lambda *a: released.wait(SECONDS_MAX) and run(*a)
+    )
     words = shlex.split(apply)[1:]
     repairs = asyncio.gather(*(run_process(*words, server=site.address) for _ in range(2)))
 
@@ -434,11 +440,11 @@ async def test_replay_finishes_when_a_debit_has_overtaken_its_money(
             raise trypact.RetryLater(0.1)
         return answers
 
-    answer = site.bank.fence.run
+    answer = site.bank.fence.apply_once
     is_credit = overtaken == "confirm"
     move, free = ({"out": 0, "into": 500}, 1500) if is_credit else ({"out": 500, "into": 0}, 1000)
     with monkeypatch.context() as patch:
-        patch.setattr(site.bank.fence, "run", lose_answer)
+        patch.setattr(site.bank.fence, "apply_once", lose_answer)
         site.other.deferred = {"try"}
         branches = [trypact.tcc(f"{name}.move", move, id=name) for name in ("bank", "other")]
         await site.client.execute("move", branches, xid="first", wait_until="begun")

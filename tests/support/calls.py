@@ -9,7 +9,7 @@ from trypact import Participant
 from trypact._call import Answer, IncomingCall
 from trypact._database.adapters.asynchronous import in_greenlet
 from trypact.fence import Fence
-from trypact.fence._rules import CallResult, Claim, HandlerResult, Rerun, outcome_of_handler
+from trypact.fence._rules import CallResult, Claim, HandlerResult, Rerun, transition_after_handler
 from trypact.fence._store import Work
 
 ResultT = TypeVar("ResultT")
@@ -57,29 +57,29 @@ def run_batch(
         new = [given[id(one.call)]._replace(try_result=one.try_result) for one in claims]
         return handler(new, handle)
 
-    return fence.run([one.call for one in calls], Work(run, is_batch=True, **work))
+    return fence.apply_once([one.call for one in calls], Work(run, is_batch=True, **work))
 
 
 def answer_one(participant: Participant, call: IncomingCall) -> Answer:
     """Run one call individually. Raises its error."""
-    return _only(on_worker(participant.fence, participant.runner.run, [call]))
+    return _only(on_worker(participant.fence, participant.runner.route, [call]))
 
 
 async def answer_async(participant: Participant, call: IncomingCall) -> Answer:
     """Do the same as `answer_one` on the running event loop."""
-    return _only(await greenlet_spawn(participant.runner.run, [call]))
+    return _only(await greenlet_spawn(participant.runner.route, [call]))
 
 
 def answer_many(participant: Participant, calls: Sequence[IncomingCall]) -> list[CallResult]:
     """Run the calls as a batch."""
-    return on_worker(participant.fence, lambda: participant.runner.run(calls, is_batch=True))
+    return on_worker(participant.fence, lambda: participant.runner.route(calls, is_batch=True))
 
 
 async def answer_many_async(
     participant: Participant, calls: Sequence[IncomingCall]
 ) -> list[CallResult]:
     """Do the same as `answer_many` on the running event loop."""
-    return await greenlet_spawn(participant.runner.run, calls, is_batch=True)
+    return await greenlet_spawn(participant.runner.route, calls, is_batch=True)
 
 
 def _run_call(fence: Fence, call: IncomingCall, handler: Handler, work: Any) -> Answer:
@@ -88,7 +88,7 @@ def _run_call(fence: Fence, call: IncomingCall, handler: Handler, work: Any) -> 
         # A coroutine is returned as it is, for the guard.
         return result if hasattr(result, "send") or hasattr(result, "__await__") else [result]
 
-    return _only(fence.run([call], Work(run, **work)))
+    return _only(fence.apply_once([call], Work(run, **work)))
 
 
 def _only(results: Sequence[CallResult]) -> Answer:
@@ -105,10 +105,10 @@ class NoFence(Fence[None]):
     def __init__(self, *, is_async: bool = False) -> None:
         self.is_async = is_async
 
-    def run(self, calls: Sequence[IncomingCall], work: Work[None]) -> list[CallResult]:
+    def apply_once(self, calls: Sequence[IncomingCall], work: Work[None]) -> list[CallResult]:
         claims = [Claim(call, None) for call in calls]
         results = zip(claims, work.handler(claims, None), strict=True)
-        return [outcome_of_handler(claim, result).result for claim, result in results]
+        return [transition_after_handler(claim, result).result for claim, result in results]
 
     def identity(self) -> str:
         return "0" * 32

@@ -6,6 +6,7 @@ cause. After a change of these rules, a transaction is found by its old id until
 
 import hashlib
 import re
+from typing import NamedTuple
 
 from trypact_coordinator.core.sentences import dispute, operation_name
 from trypact_coordinator.core.transaction import Branch, Failure, Transaction
@@ -30,21 +31,30 @@ _OUTAGES = frozenset(
 CAUSE_ID = re.compile(r"[0-9a-f]{12}")
 
 
+class Cause(NamedTuple):
+    """One reason for which a transaction is stuck."""
+
+    reason: str
+    # The first branch whose calls fail for this reason. None if no call fails, as when the
+    # transaction is frozen or in doubt.
+    branch: Branch | None = None
+
+
 def cause_id(tx: Transaction) -> str | None:
     """Return the id of a transaction's first cause; None if it is not stuck."""
     return next(iter(causes_of(tx)), None)
 
 
-def causes_of(tx: Transaction) -> dict[str, Branch | str]:
-    """Return the causes by id, each as its first failing branch or as a reason without a call."""
+def causes_of(tx: Transaction) -> dict[str, Cause]:
+    """Return the causes for which a transaction is stuck, by their ids."""
     if not tx.stuck:
         return {}
     reason = f"frozen: {tx.frozen}" if tx.frozen else dispute(tx)
-    causes: dict[str, Branch | str] = {_digest(reason): reason} if reason else {}
+    causes = {_digest(reason): Cause(reason)} if reason else {}
     if not (tx.frozen or tx.is_in_doubt):
         for branch in tx.branches:
-            if cause := branch_cause_id(tx, branch):
-                causes.setdefault(cause, branch)
+            if id_ := branch_cause_id(tx, branch):
+                causes.setdefault(id_, Cause(branch.reason, branch))
     return causes
 
 

@@ -1,6 +1,14 @@
 """The events that `step` accepts, and the answers of a participant.
 
 The runtime converts every answer, timeout, request and operator command into one of these events.
+
+Two kinds of requests appear here:
+
+* A *call* is the coordinator's request to a participant, such as a Try. It ends in `Answered`.
+* A *service call* is a request of one service to another service, which joins the caller's
+  interactive transaction and adds branches to it. The coordinator never sees that request, only its
+  id. The fields `call_id`, `call_ids` and `call_names` always refer to service calls, because they
+  have the names of the wire protocol. `runs` explains how these ids are checked.
 """
 
 import msgspec
@@ -30,7 +38,7 @@ _PERMANENT = frozenset({Failure.HANDLER_FAILED, Failure.NO_HANDLER, Failure.INVA
 
 
 class Ok(msgspec.Struct, frozen=True, gc=False):
-    """The operation is done. A repeated call returns the result of the first one."""
+    """The operation is done. A duplicate call returns the result of the first call."""
 
     result: bytes = b""
     # For a Try: when its reservation expires, on the journal's clock. 0: it does not expire.
@@ -94,7 +102,7 @@ class Unknown(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_transient(self) -> bool:
-        """Whether a repeated request may succeed without a change by an operator."""
+        """Whether a retry may succeed without a change by an operator."""
         return self.failure not in _PERMANENT and not self.fence_id
 
 
@@ -108,7 +116,8 @@ class Answered(msgspec.Struct, frozen=True, gc=False):
     operation: Operation
     attempt: int
     answer: Answer
-    # For a Try that was sent: the end of its timeout, which has begun only then.
+    # For a Try that was sent: when its timeout ends. That is later than the core has assumed if the
+    # call has waited in the dispatcher's queue, because the timeout starts when the call is sent.
     not_after: int = 0
 
 
@@ -121,9 +130,10 @@ class Reported(msgspec.Struct, frozen=True, gc=False):
 
 
 class LocalCommitReported(msgspec.Struct, frozen=True, gc=False):
-    """The initiator has ended the Try of its local commit."""
+    """The initiator has run its `store` function, which is the Try of the local commit."""
 
-    # None unless the participant's fence has given an answer.
+    # The answer that the fence has stored. None if the initiator could not read it, so that the
+    # coordinator must call the pivot to get it.
     answer: Ok | Refused | None
 
 
@@ -137,16 +147,21 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
     actor: str = ""
 
 
-class CallEnded(msgspec.Struct, frozen=True, gc=False):
-    """A joined service has added all branches of an incoming call, and finished without error."""
+class ServiceCallEnded(msgspec.Struct, frozen=True, gc=False):
+    """A joined service has handled an incoming service call without error.
+
+    The service sends this before it responds to its caller. The caller's commit later needs it as
+    evidence that the service has really joined, and has added all its branches.
+    """
 
     call_id: str
-    # The branches of this delivery of the call, and the further calls that it takes for a success.
+    # The branches that the service has added while it handled this request.
     branch_ids: tuple[str, ...] = ()
+    # The service calls that it has made in turn, and whose responses it has treated as successful.
     call_ids: tuple[str, ...] = ()
-    # Identifies this delivery, which is a run of the service's block.
+    # Identifies this run of the service's block. A duplicate of the request is another run.
     run_id: str = ""
-    # The run that has sent the call. Empty if the call has not named one.
+    # The run that has sent the service call. Empty if the request's headers name none.
     caller_run_id: str = ""
     # As in `CommitRequested`.
     requires: tuple[str, ...] = ()
@@ -155,19 +170,24 @@ class CallEnded(msgspec.Struct, frozen=True, gc=False):
 
 
 class CommitRequested(msgspec.Struct, frozen=True, gc=False):
-    """The initiator requested Confirm. Its deliveries are admitted with the decision."""
+    """The initiator requested Confirm. Its deliveries are admitted with the decision.
+
+    The other fields describe what the initiator's block has done. The commit succeeds only if the
+    transaction contains exactly that work.
+    """
 
     deliveries: tuple[BranchSpec, ...] = ()
-    # The other branches of the initiator's run, and the calls that it takes for a success.
+    # The branches that the block has added itself, without these deliveries.
     branch_ids: tuple[str, ...] = ()
+    # The service calls whose responses the block has treated as successful.
     call_ids: tuple[str, ...] = ()
-    # Identifies the run. Optional for a run without calls.
+    # Identifies this run of the block. Optional for a run without service calls.
     run_id: str = ""
     # The participants and actions that need a tcc or saga branch of this run.
     requires: tuple[str, ...] = ()
-    # The calls that are not optional, and whose last response was an error.
+    # The service calls that are not optional, and whose last response was an error.
     failed_call_ids: tuple[str, ...] = ()
-    # The ids of calls, with their names for errors.
+    # Pairs of a service call's id and its name, such as "POST /reserve", for error messages.
     call_names: tuple[tuple[str, str], ...] = ()
 
 
@@ -176,7 +196,7 @@ class RollbackRequested(msgspec.Struct, frozen=True, gc=False):
 
     reason: str = ""
     deliveries: tuple[BranchSpec, ...] = ()
-    # The name of the token of a joined service whose call has failed.
+    # The name of the token of a joined service that has failed to handle its service call.
     actor: str = ""
 
 
@@ -293,7 +313,7 @@ Event = (
     | Reported
     | LocalCommitReported
     | Registered
-    | CallEnded
+    | ServiceCallEnded
     | CommitRequested
     | RollbackRequested
     | CancelDeliveryRequested

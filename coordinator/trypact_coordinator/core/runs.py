@@ -24,13 +24,13 @@ from trypact_coordinator.core.errors import (
     ParticipantMissing,
     XidConflict,
 )
-from trypact_coordinator.core.events import CallEnded, CommitRequested
+from trypact_coordinator.core.events import CommitRequested, ServiceCallEnded
 from trypact_coordinator.core.sentences import with_state
 from trypact_coordinator.core.topics import as_submitted
 from trypact_coordinator.core.transaction import Decision, Transaction
 
 # The last request of a run.
-Run = CallEnded | CommitRequested
+Run = ServiceCallEnded | CommitRequested
 
 # Limits the names that an error quotes, so that its remedy fits into the reason of a Cancel.
 _QUOTED_BYTES_MAX = 160
@@ -77,7 +77,7 @@ def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> No
         raise ParticipantMissing(f"{_describe_missing(tx, missing)}. {cause}")
     if unproven is not None and not tx.decided:
         raise CallNotJoined(_explain_call(tx, run, unproven))
-    prefix = f"{run.call_id}/" if isinstance(run, CallEnded) else ""
+    prefix = f"{run.call_id}/" if isinstance(run, ServiceCallEnded) else ""
     _require_same_branches(tx, prefix, run.branch_ids, run.call_ids, added)
     # A cancelled transaction stores no receipts. Its runs get the Cancel when they commit.
     if tx.decision is Decision.CONFIRM and (missing or unproven is not None):

@@ -43,7 +43,7 @@ SCOPES = (
 )
 # The paths of the URLs that a participant's token may register.
 _URL_PATHS = ("/trypact", "/trypact/")
-# What a denial says if the request does not show the narrowest scope.
+# The scope and the remark that a denial suggests when the request names no action or participant.
 _UNSPECIFIC = {
     INITIATOR: (INITIATOR, f". The scope {INITIATOR}:PATTERN would allow only some actions"),
     PARTICIPANT: (f"{PARTICIPANT}:NAME", ". Replace NAME with the name of the participant"),
@@ -87,7 +87,7 @@ class Rights:
     # ------------------------------------------------------------ scopes
 
     def has(self, scope: str) -> bool:
-        """Return whether the caller has a scope. A kind, `participant`, stands for any name."""
+        """Return whether the caller has a scope. `participant` matches `participant:NAME`."""
         return scope in self._granted or scope in self._kinds or ADMIN in self._granted
 
     def require(self, *scopes: str) -> None:
@@ -145,14 +145,19 @@ class Rights:
                 self.require_participant(branch.participant)
 
     def require_xid(self, xid: str, reserved: tuple[str, ...]) -> None:
-        """Require the right to start or cancel a new xid: that to its longest reserved prefix."""
+        """Require the right to start or cancel an xid that has no transaction yet.
+
+        A token with the scope `xid:PREFIX` reserves all xids with that prefix. If several reserved
+        prefixes match, the caller needs the scope of the longest, so `order-eu-` can belong to
+        another service than `order-`. An xid without a reserved prefix needs no scope.
+        """
         if xid.startswith(reserved):
             self.require(f"{XID}:{max(filter(xid.startswith, reserved), key=len)}")
 
     # ------------------------------------------------------------ transactions
 
     def owns(self, tx: Transaction) -> bool:
-        """Return whether the caller may read, repeat and decide a transaction.
+        """Return whether the caller may read, retry and decide a transaction.
 
         Even `admin` does not own the transactions of others, because only the commands of operators
         are audited. A transaction that was started without a token belongs to all callers that

@@ -29,7 +29,6 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.core.events import (
     Answered,
-    CallEnded,
     CancelDeliveryRequested,
     CommitRequested,
     DecideCommand,
@@ -46,6 +45,7 @@ from trypact_coordinator.core.events import (
     ResumeCommand,
     RetryCommand,
     RollbackRequested,
+    ServiceCallEnded,
     SkipCommand,
     TimerFired,
 )
@@ -215,7 +215,7 @@ def _registered(draft: Draft, event: Registered) -> None:
     draft.admit(branches, event.actor)
 
 
-def _call_ended(draft: Draft, event: CallEnded) -> None:
+def _call_ended(draft: Draft, event: ServiceCallEnded) -> None:
     tx = draft.tx
     runs.require_complete(tx, event)
     if tx.decision is Decision.CANCEL or tx.pruned:
@@ -488,7 +488,7 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     Reported: reported,
     LocalCommitReported: local_commit_reported,
     Registered: _registered,
-    CallEnded: _call_ended,
+    ServiceCallEnded: _call_ended,
     CommitRequested: _commit_requested,
     RollbackRequested: _rollback_requested,
     CancelDeliveryRequested: _cancel_delivery_requested,
@@ -505,7 +505,7 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
 }
 
 # Events with a caller. The caller gets an error if the state does not allow them.
-_OF_INITIATORS = (Registered, CallEnded, CommitRequested, RollbackRequested)
+_OF_INITIATORS = (Registered, ServiceCallEnded, CommitRequested, RollbackRequested)
 _REQUESTS = (*_OF_INITIATORS, CancelDeliveryRequested, OperatorCommand)
 
 __all__ = ["begin", "freeze", "lost_transaction", "step", "step_together", "tombstone"]

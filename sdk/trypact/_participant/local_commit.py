@@ -219,7 +219,7 @@ class StoreFunction:
         def handler(claims: Sequence[Claim], handle: object) -> list[HandlerResult]:
             nonlocal has_started
             has_started = True
-            return self._runner.run_claimed(invoke, claims, handle)
+            return self._runner.decode_and_invoke(invoke, claims, handle)
 
         try:
             return self._try(grant, timeout_s, Work(handler, may_retry=lambda: not has_started))
@@ -242,7 +242,7 @@ class StoreFunction:
         return failed._replace(answer=stored.answer, fence_id=stored.fence_id, is_transient=False)
 
     def _try(self, grant: Grant, timeout_s: float, work: Work[Any]) -> LocalResult:
-        """Return the fence's answer. Raises TryTooLate, and the errors of `Fence.run`."""
+        """Return the fence's answer. Raises TryTooLate, and the errors of `Fence.apply_once`."""
         call = self._call(grant.tx.xid)._replace(
             payload=encode(self._database),
             not_after_us=grant.requested_at_us + GRANT_LIFETIME_US,
@@ -251,7 +251,7 @@ class StoreFunction:
         work = work._replace(subject=_SUBJECT, on_lock_wait=self._report_lock_wait)
         with self._context():
             fence_id = self._identify(grant.fence_id)
-            (answer,) = self._runner.databases.fence(self._database).run([call], work)
+            (answer,) = self._runner.databases.fence(self._database).apply_once([call], work)
         if isinstance(answer, Exception):
             raise answer
         return LocalResult(cast("Ok | Refused", answer), fence_id)

@@ -22,9 +22,9 @@ from trypact.fence._rules import (
     CallResult,
     Claim,
     HandlerResult,
-    Outcome,
     SkipResult,
     Status,
+    Transition,
 )
 from trypact.fence._store import Work
 
@@ -98,11 +98,11 @@ class ExternalFence(Fence[Effect]):
         self.is_async = fence.is_async
         self._fence = fence
 
-    def run(self, calls: Sequence[IncomingCall], work: Work[Effect]) -> list[CallResult]:
+    def apply_once(self, calls: Sequence[IncomingCall], work: Work[Effect]) -> list[CallResult]:
         """Answer one call, and run the handler unless its result is stored."""
         (call,) = calls
         on_lock_wait = partial(work.on_lock_wait, call)
-        (answer, row), first = self._retry(partial(self._commit_intent, call), on_lock_wait)
+        (answer, row), first = self._retry_aborted(partial(self._commit_intent, call), on_lock_wait)
         if not isinstance(answer, Pending):
             return [answer]
         effect = _effect(call, _state_before(first))
@@ -141,16 +141,16 @@ class ExternalFence(Fence[Effect]):
         """
         return self._fence.skip(call)
 
-    def _commit_intent(self, call: IncomingCall) -> tuple[Outcome, Claim | None]:
-        """Return the stored outcome, and the claim if this transaction has made it pending."""
+    def _commit_intent(self, call: IncomingCall) -> tuple[Transition, Claim | None]:
+        """Return the stored transition, and the claim if this transaction has made it pending."""
         new: list[Claim] = []
 
         def intend(claims: Sequence[Claim], handle: object) -> list[HandlerResult]:
             new.extend(claims)
             return [PENDING]
 
-        (outcome,) = self._attempt([call], Work(intend))
-        return outcome, new[0] if new else None
+        (transition,) = self._claim_and_commit([call], Work(intend))
+        return transition, new[0] if new else None
 
     def _store_result(
         self, call: IncomingCall, result: bytes | Refuse, before: Effect
@@ -167,10 +167,10 @@ class ExternalFence(Fence[Effect]):
             needs_no_cancel=is_first,
         )
         try:
-            answer = self._retry(attempt)
+            answer = self._retry_aborted(attempt)
         except (CompletionTooEarly, NotPending) as error:
             # A concurrent attempt has completed it, or the branch has been cancelled or skipped.
-            (stored, _), _ = self._retry(partial(self._commit_intent, call))
+            (stored, _), _ = self._retry_aborted(partial(self._commit_intent, call))
             if is_first and isinstance(error, AlreadyCompleted) and isinstance(stored, Refused):
                 # A completer has declined the Try. No Cancel would follow a first call's refusal.
                 return Pending()

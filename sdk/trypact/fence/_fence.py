@@ -1,8 +1,8 @@
 """Runs each operation of each branch at most once, in the participant's own database.
 
-Every call takes the steps of `Fence._attempt`, in one local transaction: claim the row of its
-branch, apply `rules.resolve`, run the handler, store the row, and commit. A single call is a batch
-of one. A `RowStore` adapts these steps to a database, and contains no rules.
+Every call takes the steps of `Fence._claim_and_commit`, in one local transaction: claim the row of
+its branch, apply `rules.resolve`, run the handler, store the row, and commit. A single call is a
+batch of one. A `RowStore` adapts these steps to a database, and contains no rules.
 
 Only `_sql/one_round_trip.py` bypasses these steps. It answers a first Try that is in time, a first
 Deliver, and the Confirm or Cancel of a branch in TRIED.
@@ -49,10 +49,10 @@ from trypact.fence._rules import (
     Claim,
     HandlerResult,
     Key,
-    Outcome,
     Row,
     SkipResult,
     Status,
+    Transition,
     key_of,
 )
 from trypact.fence._store import ClaimHandler, HandleT, LocalTransaction, RowStore, Work, subject_of
@@ -141,7 +141,7 @@ class Fence(Generic[HandleT]):
 
     # ------------------------------------------------------------ calls
 
-    def run(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
+    def apply_once(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
         """Answer one call or a batch, and run the handler for the calls without a stored answer.
 
         One local transaction holds the fence's rows and the handler's writes. The results are in
@@ -155,28 +155,28 @@ class Fence(Generic[HandleT]):
         FenceUnavailable and the errors of its handler.
         """
         if work.is_batch:
-            return self._run_batch(calls, work)
+            return self._apply_batch(calls, work)
         (call,) = calls
         try:
-            (outcome,) = self._retry(
-                partial(self._attempt, calls, work),
+            (transition,) = self._retry_aborted(
+                partial(self._claim_and_commit, calls, work),
                 partial(work.on_lock_wait, call),
                 work.may_retry,
             )
         except Refuse as raised:
             refusal = raised
         else:
-            return [outcome.result]
+            return [transition.result]
         if not rules.is_refusal_final(call):
             return [Refused(refusal.reason, refusal.failed)]
         # The handler's writes are rolled back, and a second transaction stores the refusal.
         refusing = work._replace(handler=lambda claims, handle: [refusal], may_retry=lambda: True)
-        return self.run(calls, refusing)
+        return self.apply_once(calls, refusing)
 
-    def _attempt(
+    def _claim_and_commit(
         self, calls: Sequence[IncomingCall], work: Work[HandleT], *, may_discard: bool = False
-    ) -> list[Outcome]:
-        """Run one local transaction, and return the outcomes that it has committed.
+    ) -> list[Transition]:
+        """Claim the rows, invoke the handler, and commit. Return the committed transitions.
 
         With `may_discard`, raises _DiscardedRun if the handler returns a Refuse or a RetryLater.
         """
@@ -193,27 +193,27 @@ class Fence(Generic[HandleT]):
             answered = {}
             new = {}
             for key, claim in zip(keys, claims, strict=True):
-                if outcome := rules.resolve(claim, now):
-                    answered[key] = outcome
+                if transition := rules.resolve(claim, now):
+                    answered[key] = transition
                 else:
                     new[key] = claim
             # These rows are final before the handler runs, in case it commits through its driver.
-            transaction.store({key: outcome.row for key, outcome in answered.items()}, now)
+            transaction.store({key: transition.row for key, transition in answered.items()}, now)
             if new:
                 handler = partial(work.handler, list(new.values()))
-                results = transaction.run(handler, work.subject or subject_of(calls[0]))
-                # After the checks of `run`, because a hidden database error invalidates a refusal.
+                results = transaction.guard_handler(handler, work.subject or subject_of(calls[0]))
+                # After the guard's checks, because a hidden database error invalidates a refusal.
                 if may_discard and any(isinstance(result, HandlerAnswer) for result in results):
                     raise _DiscardedRun(list(new.values()), results)
                 for (key, claim), result in zip(new.items(), results, strict=True):
-                    answered[key] = rules.outcome_of_handler(claim, result)
+                    answered[key] = rules.transition_after_handler(claim, result)
                 transaction.store({key: answered[key].row for key in new}, self.now())
                 if calls[0].slow_commit:
                     self._sleep(bounded_slow_commit_ms(calls[0].slow_commit_ms) / 1_000)
             transaction.commit()
         return [answered[key] for key in keys]
 
-    def _run_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
+    def _apply_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
         has_run = False
 
         def handler(claims: Sequence[Claim], handle: HandleT) -> Sequence[HandlerResult]:
@@ -222,7 +222,7 @@ class Fence(Generic[HandleT]):
             return work.handler(claims, handle)
 
         try:
-            outcomes = self._attempt_batch(calls, work._replace(handler=handler))
+            transitions = self._commit_batch(calls, work._replace(handler=handler))
         except Exception as error:
             is_down = self.store.classify_error(error) is ErrorClass.UNAVAILABLE
             if (is_down or isinstance(error, FenceUnavailable)) and not (
@@ -231,17 +231,17 @@ class Fence(Generic[HandleT]):
                 # No call has caused this outage, and each one alone would wait for it again.
                 return [FenceUnavailable(driver_message(error))] * len(calls)
             return self.fail_batch(calls, work, error)
-        return [outcome.result for outcome in outcomes]
+        return [transition.result for transition in transitions]
 
-    def _attempt_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[Outcome]:
+    def _commit_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[Transition]:
         """Commit a batch without any write of a refused or postponed call."""
         try:
             # Statements and counters undo the writes of their refused calls themselves.
-            return self._attempt(calls, work, may_discard=work.runs_user_code)
+            return self._claim_and_commit(calls, work, may_discard=work.runs_user_code)
         except _DiscardedRun as discarded:
             # The traceback would form a reference cycle with this frame.
             rerun = partial(discarded.with_traceback(None).rerun, work.handler)
-        return self._attempt(calls, work._replace(handler=rerun))
+        return self._claim_and_commit(calls, work._replace(handler=rerun))
 
     def fail_batch(
         self, calls: Sequence[IncomingCall], work: Work[HandleT], error: Exception
@@ -256,7 +256,7 @@ class Fence(Generic[HandleT]):
         logger.info("a batch of %d calls failed: %s", len(calls), driver_message(error))
         return [RUN_INDIVIDUALLY] * len(calls)
 
-    def _retry(
+    def _retry_aborted(
         self,
         attempt: Callable[[], ResultT],
         on_lock_wait: Callable[[], None] = lambda: None,
@@ -367,11 +367,11 @@ class Fence(Generic[HandleT]):
         key = (xid, branch_id)
         attempt = partial(self._attempt_completion, key, Operation(operation), undo=undo)
         try:
-            return self._retry(partial(attempt, effect))
+            return self._retry_aborted(partial(attempt, effect))
         except Refuse as raised:
             refusal = raised
         # The effect's writes are rolled back, and a second transaction stores the refusal.
-        return self._retry(partial(attempt, lambda handle: refusal))
+        return self._retry_aborted(partial(attempt, lambda handle: refusal))
 
     def _attempt_completion(
         self,
@@ -393,11 +393,11 @@ class Fence(Generic[HandleT]):
                 raise
             # Either the Cancel or the effect undoes a refused operation, and never both.
             if rules.awaits_cancel(row):
-                result = transaction.run(effect, COMPLETER)
+                result = transaction.guard_handler(effect, COMPLETER)
             else:
                 result = _run_keeping_writes(transaction, effect)
                 if isinstance(result, Refuse) and undo is not None:
-                    transaction.run(undo, COMPLETER)
+                    transaction.guard_handler(undo, COMPLETER)
                 elif isinstance(result, Refuse) and row.no_cancel and not transaction.has_written:
                     raise _not_undone(key)
             answer: Ok | Refused = (
@@ -428,12 +428,12 @@ class Fence(Generic[HandleT]):
     def inspect(self, query: InspectQuery, /) -> InspectedPage:
         """Read rows for the coordinator. Raises FenceUnavailable."""
         now = self.now()
-        rows, cleaned_until, cursor = self._retry(partial(self.store.find_rows, query))
+        rows, cleaned_until, cursor = self._retry_aborted(partial(self.store.find_rows, query))
         return InspectedPage(selected_rows(query, rows), now, cleaned_until, cursor)
 
     def list_expired(self, participant: str, retention_ms: int, cursor: str, /) -> ExpiredListing:
         """Read a page of a participant's expired rows. Raises FenceUnavailable."""
-        return self._retry(
+        return self._retry_aborted(
             partial(list_expired, self.store, participant, retention_ms, cursor, self.now())
         )
 
@@ -442,7 +442,7 @@ class Fence(Generic[HandleT]):
     ) -> None:
         """Delete expired rows, unless they changed after `before_us`. Raises FenceUnavailable."""
         before_us = min(before_us, expired_until(self.now(), retention_ms))
-        self._retry(partial(delete_expired, self.store, participant, rows, before_us))
+        self._retry_aborted(partial(delete_expired, self.store, participant, rows, before_us))
 
     def skip(self, call: IncomingCall, /) -> SkipResult:
         """Close the row of a call without running its handler. Raises FenceUnavailable.
@@ -458,14 +458,14 @@ class Fence(Generic[HandleT]):
                 transaction.commit()
             return result
 
-        return self._retry(attempt)
+        return self._retry_aborted(attempt)
 
     def identity(self) -> str:
         """Return the fence's id, 32 hex digits that the first call of this method has drawn.
 
         Raises FenceUnavailable.
         """
-        return self._retry(lambda: self.store.identity(secrets.token_hex(16)))
+        return self._retry_aborted(lambda: self.store.identity(secrets.token_hex(16)))
 
 
 def is_valid_key(key: Key) -> bool:
@@ -503,7 +503,7 @@ def _run_keeping_writes(
             return refusal
 
     try:
-        return transaction.run(run, COMPLETER)
+        return transaction.guard_handler(run, COMPLETER)
     except ParticipantError:
         if raised and follows_database_error(raised[0]):
             raise raised[0] from None

@@ -126,11 +126,11 @@ class _Fence(Fence[SessionT]):
         self._rows: _Rows[SessionT] = _Rows(rows)
         super().__init__(self._rows, now=now)
 
-    def run(self, calls: Sequence[IncomingCall], work: Work[SessionT]) -> list[CallResult]:
-        """Do the same as `Fence.run`, and retry write conflicts until the limit of a lock wait."""
+    def apply_once(self, calls: Sequence[IncomingCall], work: Work[SessionT]) -> list[CallResult]:
+        """Extend `Fence.apply_once`: retry write conflicts until the limit of a lock wait."""
         (call,) = calls
         wait_ms = call.lock_wait_ms or time_limits(call.timeout_ms).lock_ms
-        run = partial(super().run, calls, work._replace(on_lock_wait=lambda call: None))
+        run = partial(super().apply_once, calls, work._replace(on_lock_wait=lambda call: None))
         report = partial(work.on_lock_wait, call)
         return self._after_conflicts(run, subject_of(call), wait_ms, report)
 
@@ -172,7 +172,7 @@ class _Fence(Fence[SessionT]):
                     raise
             self._sleep(min(random.random() * _PAUSE_MAX_S, remaining_s))  # noqa: S311
 
-    def _retry(
+    def _retry_aborted(
         self,
         attempt: Callable[[], ResultT],
         on_lock_wait: Callable[[], None] = lambda: None,
@@ -188,7 +188,7 @@ class _Fence(Fence[SessionT]):
                     raise FenceUnavailable(driver_message(error)) from error
                 raise
 
-        return super()._retry(attempt_once, on_lock_wait, may_retry)
+        return super()._retry_aborted(attempt_once, on_lock_wait, may_retry)
 
 
 class MongoFence(_Fence[ClientSession]):
@@ -402,7 +402,7 @@ class _Transaction(Generic[SessionT]):
                 _wait(self._rows.update_one(document, change, session=self._session))
             self._written[key] = row
 
-    def run(self, handler: Callable[[SessionT], ResultT], subject: str) -> ResultT:
+    def guard_handler(self, handler: Callable[[SessionT], ResultT], subject: str) -> ResultT:
         self._subject = subject
         refusals: list[Exception] = []
         seen = _SessionErrors(self._session)

@@ -648,7 +648,7 @@ class _Transaction:
                 columns = rules.encode_row(row)._asdict()
                 self.handle.rows[key] = stored._replace(**columns, updated_at=now_us)
 
-    def run(self, handler: Callable[[Pipeline], ResultT], subject: str) -> ResultT:
+    def guard_handler(self, handler: Callable[[Pipeline], ResultT], subject: str) -> ResultT:
         self._subject = subject
         self.handle.is_handler_running = True
         try:

@@ -1,7 +1,7 @@
 """The fence's rules: how the stored row and the handler's result determine the answer to a call.
 
-All functions here are pure. `Fence.run` applies them while a local transaction has locked the row:
-first `resolve`, and then `outcome_of_handler` if the handler has run.
+All functions here are pure. `Fence.apply_once` applies them while a local transaction has locked
+the row: first `resolve`, and then `transition_after_handler` if the handler has run.
 """
 
 from enum import Enum, StrEnum
@@ -128,8 +128,8 @@ HandlerResult = bytes | PendingType | Exception | Rerun
 CallResult = Answer | Exception | Rerun
 
 
-class Outcome(NamedTuple):
-    """The result of a call, which is valid once its row has been committed."""
+class Transition(NamedTuple):
+    """The new row of a branch, and the call's result, which is valid once that row is committed."""
 
     result: CallResult
     # None if the branch must have no row.
@@ -273,8 +273,8 @@ def key_of(call: IncomingCall) -> Key:
     return call.xid, call.branch_id
 
 
-def resolve(claim: Claim, now_us: int) -> Outcome | None:
-    """Return the outcome of a call that needs no handler; None if the handler has to run.
+def resolve(claim: Claim, now_us: int) -> Transition | None:
+    """Return the transition of a call that needs no handler; None if the handler has to run.
 
     A Try that arrives after its Cancel has no effect, for one of two reasons:
 
@@ -290,34 +290,36 @@ def resolve(claim: Claim, now_us: int) -> Outcome | None:
     call, row = claim
     if row is not None:
         answer = _stored_answer(call, row)
-        return None if answer is None else Outcome(answer, row)
+        return None if answer is None else Transition(answer, row)
     if call.tried or call.operation is Operation.CONFIRM:
         why = (
             f"there is no Try to {call.operation} in this database; a failover or a restore has "
             "lost it, or the participant's instances use different databases"
         )
-        return Outcome(_refused(call, "NOT_TRIED", why), None)
+        return Transition(_refused(call, "NOT_TRIED", why), None)
     if call.operation is Operation.CANCEL:
-        return Outcome(Ok(), _changed(new_row(call), Status.CANCELLED))
+        return Transition(Ok(), _changed(new_row(call), Status.CANCELLED))
     late = try_too_late(call, now_us)
-    return Outcome(late, None) if late else None
+    return Transition(late, None) if late else None
 
 
-def outcome_of_handler(claim: Claim, result: HandlerResult) -> Outcome:
-    """Return the outcome of a call whose handler has run."""
+def transition_after_handler(claim: Claim, result: HandlerResult) -> Transition:
+    """Return the transition of a call whose handler has run."""
     call = claim.call
     row = claim.row or new_row(call)
     is_try = call.operation is Operation.TRY
     if isinstance(result, bytes):
         kept = result if call.operation in WITH_RESULT else b""
-        return Outcome(Ok(kept), _changed(row, DONE_STATUS[call.operation], kept, call.effect))
+        return Transition(Ok(kept), _changed(row, DONE_STATUS[call.operation], kept, call.effect))
     if isinstance(result, PendingType):
         pending = _changed(row, PENDING_STATUS[call.operation])
-        return Outcome(Pending(), pending._replace(no_cancel=is_try and call.no_cancel))
+        return Transition(Pending(), pending._replace(no_cancel=is_try and call.no_cancel))
     if isinstance(result, Refuse):
         refused = Refused(result.reason, result.failed)
-        return Outcome(refused, _refused_row(row, refused) if is_refusal_final(call) else claim.row)
-    return Outcome(result, claim.row)
+        return Transition(
+            refused, _refused_row(row, refused) if is_refusal_final(call) else claim.row
+        )
+    return Transition(result, claim.row)
 
 
 def is_refusal_final(call: IncomingCall) -> bool:
@@ -342,7 +344,7 @@ def _stored_answer(call: IncomingCall, row: Row) -> Answer | None:
     """Return the answer that follows from the stored row; None if the handler has to run."""
     if _is_of_other_action(row, call):
         return _refused(call, "KEY_IN_USE", f"the branch exists as {row.kind} {row.action}")
-    if row.skipped_from and not _repeats_try_of_skipped_confirm(call, row):
+    if row.skipped_from and not _is_duplicate_try_of_skipped_confirm(call, row):
         return _refused(call, "BRANCH_SKIPPED", "the branch was skipped by an operator")
     match RESOLUTIONS.get((call.operation, row.status)):
         case Resolution.RUN:
@@ -361,11 +363,11 @@ def _stored_answer(call: IncomingCall, row: Row) -> Answer | None:
             return _refused(call, "NOT_TRIED", f"the branch is {row.status}")
 
 
-def _repeats_try_of_skipped_confirm(call: IncomingCall, row: Row) -> bool:
-    """Whether a call repeats a Try that had succeeded before its Confirm was skipped.
+def _is_duplicate_try_of_skipped_confirm(call: IncomingCall, row: Row) -> bool:
+    """Whether a call duplicates a Try that had succeeded before its Confirm was skipped.
 
-    A coordinator whose journal was restored repeats that Try. A refusal would make it cancel a
-    transaction whose other branches are confirmed.
+    A coordinator whose journal was restored sends that Try again. A refusal would make it cancel
+    a transaction whose other branches are confirmed.
     """
     was_tried = row.skipped_from in (Status.TRIED, Status.CONFIRM_PENDING)
     return call.operation is Operation.TRY and row.status is Status.CONFIRMED and was_tried
@@ -462,8 +464,8 @@ def completed_row(
         return row._replace(declined=answer)
     if operation is Operation.TRY:
         return _refused_row(row, answer)
-    # The coordinator repeats the other operations, so the row lets their handlers run again. It
-    # also shows the refusal, so that a repeated completion cannot refuse that next run.
+    # The coordinator retries the other operations, so the row lets their handlers run again. It
+    # also shows the refusal, so that a duplicate completion cannot refuse that next run.
     if operation is Operation.DELIVER:
         return _refused_row(row, Refused(""))
     return _changed(row, Status.TRIED)._replace(runs_again=True)

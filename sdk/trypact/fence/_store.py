@@ -1,4 +1,4 @@
-"""The interfaces of `Fence.run`: the participant's work above it, and a database below it."""
+"""The interfaces of `Fence`: the participant's work above it, and a database below it."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -47,7 +47,7 @@ class LocalTransaction(Protocol[HandleT_co]):
         """
         ...
 
-    def run(self, handler: Callable[[HandleT_co], ResultT], subject: str) -> ResultT:
+    def guard_handler(self, handler: Callable[[HandleT_co], ResultT], subject: str) -> ResultT:
         """Run a handler with the connection; `subject` names it in error messages.
 
         Raises the handler's exceptions, and ParticipantError if it has damaged the transaction.

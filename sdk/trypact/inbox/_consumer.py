@@ -337,7 +337,7 @@ class Consumer:
                     is_new = self._inbox.take(transaction.handle, message, _source=source)
                 try:
                     if is_new:
-                        reject_false(transaction.run(handler, subject), subject)
+                        reject_false(transaction.guard_handler(handler, subject), subject)
                 except Exception as error:
                     if transaction.handle.invalidated or not is_outage(error):
                         raise

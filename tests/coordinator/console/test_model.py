@@ -6,7 +6,7 @@ from trypact_coordinator.console.model.commands import COMMANDS, REQUESTS
 from trypact_coordinator.console.model.search import parse_search
 from trypact_coordinator.console.model.time_scale import TimeScale
 from trypact_coordinator.console.model.times import duration
-from trypact_coordinator.console.model.waterfall import Outcome, Tone, waterfall
+from trypact_coordinator.console.model.waterfall import OperationStatus, Tone, waterfall
 from trypact_coordinator.core.events import DecideCommand, Ok, Refused, Unknown
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
 from trypact_coordinator.server.admin.service import detail
@@ -82,7 +82,7 @@ def test_waterfall_has_a_bar_for_each_operation() -> None:
     assert (stock.tone, money.tone, money.error) == (Tone.OK, Tone.WAITING, "gone")
     tried, confirmed = money.bars
     assert (tried.start, tried.end) == (STARTED + SECOND, STARTED + 3 * SECOND)
-    assert (confirmed.outcome, len(confirmed.failures)) == (Outcome.FAILING, 1)
+    assert (confirmed.status, len(confirmed.failures)) == (OperationStatus.FAILING, 1)
     assert (confirmed.end, result.now) == (scenario.now + SECOND, scenario.now + SECOND)
     assert confirmed.next_at > result.now
     assert [label.text for label in result.labels][:2] == ["decided: Confirm", "now"]
@@ -109,8 +109,8 @@ def test_waterfall_plans_the_cancel_when_it_waits_for_a_try() -> None:
 
     tried, cancel = waterfall(detail(scenario.tx), scenario.now).rows[0].bars
 
-    assert (tried.outcome, tried.next_at) == (Outcome.FAILING, 0)
-    assert (cancel.operation, cancel.outcome) == ("cancel", Outcome.PLANNED)
+    assert (tried.status, tried.next_at) == (OperationStatus.FAILING, 0)
+    assert (cancel.operation, cancel.status) == ("cancel", OperationStatus.PLANNED)
     assert cancel.next_at > scenario.now
 
 

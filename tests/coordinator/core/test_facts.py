@@ -8,12 +8,12 @@ from trypact._protocol.limits import JOINED_CALLS_MAX, TIMELINE_ENTRIES_MAX
 from trypact.v1 import admin_pb2, transaction_pb2
 from trypact_coordinator.core.errors import LimitExceeded, XidConflict
 from trypact_coordinator.core.events import (
-    CallEnded,
     CommitRequested,
     Ok,
     Registered,
     ResumeCommand,
     RollbackRequested,
+    ServiceCallEnded,
 )
 from trypact_coordinator.core.transaction import (
     AnswerKind,
@@ -58,7 +58,7 @@ def with_omitted_call() -> Scenario:
 
     fill_half_of_the_timeline()
     scenario.apply(Registered(CREDIT)).answers(CREDIT.id, Operation.TRY, Ok())
-    scenario.apply(CallEnded("Sell", (CREDIT.id,), caller_run_id="order"))
+    scenario.apply(ServiceCallEnded("Sell", (CREDIT.id,), caller_run_id="order"))
     fill_half_of_the_timeline()
     kinds = {entry.kind for entry in scenario.tx.timeline}
     assert kinds == {EntryKind.BEGUN, EntryKind.RESUMED, EntryKind.OMITTED}
@@ -88,8 +88,8 @@ def test_cancelled_branch_stays_tried_when_timeline_has_dropped_its_answer() -> 
 def test_ended_calls_are_limited() -> None:
     scenario = Scenario(interactive=True)
     for number in range(JOINED_CALLS_MAX):
-        scenario.apply(CallEnded(f"call{number}"))
+        scenario.apply(ServiceCallEnded(f"call{number}"))
 
-    scenario.apply(CallEnded("call0"))
+    scenario.apply(ServiceCallEnded("call0"))
     with pytest.raises(LimitExceeded, match=f"limit of {JOINED_CALLS_MAX} joined"):
-        scenario.apply(CallEnded("one-more"))
+        scenario.apply(ServiceCallEnded("one-more"))

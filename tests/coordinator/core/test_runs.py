@@ -3,7 +3,7 @@
 import pytest
 from trypact._protocol.limits import JOINED_CALLS_MAX, RECEIPTS_MAX
 from trypact_coordinator.core.errors import CallNotJoined, LimitExceeded
-from trypact_coordinator.core.events import CallEnded, CommitRequested, RollbackRequested
+from trypact_coordinator.core.events import CommitRequested, RollbackRequested, ServiceCallEnded
 from trypact_coordinator.core.step import step
 from trypact_coordinator.core.transaction import Decision, Receipt, Transaction
 from trypact_coordinator.journal import codec
@@ -12,8 +12,8 @@ from trypact_coordinator.journal.outcome import outcome_of
 from tests.coordinator.server.scenario import POLICY, Scenario
 
 
-def ended(call_id: str, caller_run_id: str) -> CallEnded:
-    return CallEnded(call_id, run_id="service", caller_run_id=caller_run_id)
+def ended(call_id: str, caller_run_id: str) -> ServiceCallEnded:
+    return ServiceCallEnded(call_id, run_id="service", caller_run_id=caller_run_id)
 
 
 def commit(run_id: str, *call_ids: str) -> CommitRequested:
@@ -66,7 +66,7 @@ def test_two_runs_can_commit_with_the_most_calls() -> None:
 
 def test_cancelled_transaction_stores_no_receipt() -> None:
     scenario = Scenario(interactive=True).apply(RollbackRequested())
-    with_further_call = CallEnded("call", (), ("call/call",), "service", "first")
+    with_further_call = ServiceCallEnded("call", (), ("call/call",), "service", "first")
 
     assert step(scenario.tx, with_further_call, scenario.now, POLICY).record is None
 

@@ -40,7 +40,6 @@ from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import (
     Answer,
     Answered,
-    CallEnded,
     CancelDeliveryRequested,
     CommitRequested,
     DatabaseChosen,
@@ -58,6 +57,7 @@ from trypact_coordinator.core.events import (
     Retry,
     RetryCommand,
     RollbackRequested,
+    ServiceCallEnded,
     SkipCommand,
     TimerFired,
     Unknown,
@@ -177,10 +177,10 @@ def read_ids(text: str) -> tuple[str, ...]:
     return tuple(text.split(",")) if text else ()
 
 
-def read_end_of_call(call_id: str, words: list[str]) -> CallEnded:
+def read_end_of_call(call_id: str, words: list[str]) -> ServiceCallEnded:
     """Parse the arguments of `end-call`."""
     options = dict(word.split("=") for word in words if "=" in word)
-    return CallEnded(
+    return ServiceCallEnded(
         call_id,
         branch_ids=tuple(word for word in words if "=" not in word),
         call_ids=read_ids(options.get("calls", "")),

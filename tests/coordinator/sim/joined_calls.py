@@ -23,7 +23,7 @@ from trypact_coordinator.core.errors import (
     TryUnsettled,
     XidConflict,
 )
-from trypact_coordinator.core.events import CallEnded, CommitRequested
+from trypact_coordinator.core.events import CommitRequested, ServiceCallEnded
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.scopes import UNRESTRICTED, JoinedCall
 from trypact_coordinator.core.transaction import (
@@ -254,7 +254,7 @@ class JoinedCalls(Simulation):
         try:
             run = await self._run_steps(xid, run)
             ended = run.last_request()
-            assert isinstance(ended, CallEnded)
+            assert isinstance(ended, ServiceCallEnded)
             await self._request(run, lambda initiators: initiators.end_call(xid, ended))
         except RunStopped:
             return Response.ERROR
@@ -409,7 +409,7 @@ class JoinedCalls(Simulation):
         self.oracle.check(not left, "retention", f"{left} are not pruned")
 
     async def _end_late_call(self, xid: str) -> None:
-        ended = CallEnded("late", run_id="service", caller_run_id=self._new_run_name())
+        ended = ServiceCallEnded("late", run_id="service", caller_run_id=self._new_run_name())
         try:
             process = self.process()
             await process.call(process.coordinator.initiators.end_call(xid, ended))

@@ -9,7 +9,7 @@ from typing import Any
 import trypact
 from trypact import _call as sdk
 from trypact.fence import _rules as rules
-from trypact.fence._rules import Claim, Key, Outcome, Row, Status
+from trypact.fence._rules import Claim, Key, Row, Status, Transition
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, SkippedRow
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, FenceStatus, Kind, Operation
@@ -82,7 +82,7 @@ class Site:
         claim = Claim(request, row)
         outcome = rules.resolve(claim, now_us=0)
         if outcome is None:
-            outcome = rules.outcome_of_handler(claim, self._run_handler(key, call))
+            outcome = rules.transition_after_handler(claim, self._run_handler(key, call))
         answer = self._commit(key, outcome)
         is_refused = answer != Ok() and not (row and row.skipped_from)
         if call.operation in (Operation.CONFIRM, Operation.CANCEL) and is_refused:
@@ -104,7 +104,7 @@ class Site:
         else:
             self.oracle.note(f"{self.name}: {key[0]}/{key[1]} is declined")
         update = rules.completed_row(row, request.operation, answer)
-        return self._commit(key, Outcome(answer, update))
+        return self._commit(key, Transition(answer, update))
 
     def call_fence(self, request: FenceRequest[Any]) -> FencePage | SkipAnswer | ExpiredPage:
         """Answer a request to the fence, whose rows never expire."""
@@ -123,7 +123,7 @@ class Site:
         )
         return FencePage(rows, self.oracle.store.now_us())
 
-    def _commit(self, key: Key, outcome: Outcome) -> Answer:
+    def _commit(self, key: Key, outcome: Transition) -> Answer:
         """Update the fence row, and return the answer as the coordinator receives it."""
         self.oracle.check(self.account.conserved, "I1", f"{self.name} lost or created items")
         if outcome.row is not None:

@@ -8,7 +8,12 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.reconciliation import Difference, DifferenceKind
 from trypact_coordinator.core.transaction import BranchState, Kind
 from trypact_coordinator.ports import Query
-from trypact_coordinator.runtime.reconciliation.repair import Outcome, Repaired, Repairer, Step
+from trypact_coordinator.runtime.reconciliation.repair import (
+    Repaired,
+    Repairer,
+    RepairOutcome,
+    Step,
+)
 
 from tests.coordinator.sim.chaos import BUSY_US
 from tests.coordinator.sim.participants import Site
@@ -18,7 +23,7 @@ _AUDIT = AuditEntry(0, "ops", "reconcile", reason="commits were lost")
 _BACKED_UP = ("account", "fence", "taken", "in_review")
 
 
-async def reconcile(run: Simulation) -> Counter[Outcome]:
+async def reconcile(run: Simulation) -> Counter[RepairOutcome]:
     """Compare in both directions and repair, as the command does; return the outcomes."""
     process = [each for each in run.processes if each.alive][-1]
     comparer = process.coordinator.comparer
@@ -27,7 +32,7 @@ async def reconcile(run: Simulation) -> Counter[Outcome]:
         found += (await comparer.from_fence(name, 0, "")).differences
     skips = (DifferenceKind.SKIPPED_BRANCH, DifferenceKind.LOST_SKIP)
     found = [each for each in found if each.kind not in skips]
-    outcomes: Counter[Outcome] = Counter()
+    outcomes: Counter[RepairOutcome] = Counter()
 
     def repairer_of(xid: str) -> Repairer:
         address = run.store.shards.get(run.store.shard_of.get(xid, -1))
@@ -81,7 +86,7 @@ class RestoredParticipant(Simulation):
         # Its handlers now run again, for transactions that are closed.
         oracle.on_effect = lambda *_: None
         for _ in range(rows + 1):
-            if not (await reconcile(self))[Outcome.PENDING]:
+            if not (await reconcile(self))[RepairOutcome.PENDING]:
                 break
             # The site completes its pending Tries.
             await asyncio.sleep(0.5)
@@ -90,7 +95,7 @@ class RestoredParticipant(Simulation):
             message = f"{key} was {expected[key]}, and is {actual[key]}"
             oracle.check(actual[key] == expected[key], "restore", message)
         repeated = await reconcile(self)
-        oracle.check(repeated.keys() <= {Outcome.STUCK}, "restore", f"then {dict(repeated)}")
+        oracle.check(repeated.keys() <= {RepairOutcome.STUCK}, "restore", f"then {dict(repeated)}")
 
     def _effects(self, site: Site) -> dict[tuple[str, str], str]:
         """Return the lasting effect of each branch that reconciliation covers."""

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 from trypact_coordinator.core import runs, step
 from trypact_coordinator.core.draft import Draft
-from trypact_coordinator.core.events import CallEnded
+from trypact_coordinator.core.events import ServiceCallEnded
 from trypact_coordinator.core.transaction import Receipt, Transaction
 
 from tests.coordinator.sim.services import Run
@@ -72,7 +72,7 @@ def check_receipts_only_at_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     correct = runs._first_unproven_call
 
     def skips(tx: Transaction, run: runs.Run) -> str | None:
-        return None if isinstance(run, CallEnded) else correct(tx, run)
+        return None if isinstance(run, ServiceCallEnded) else correct(tx, run)
 
     monkeypatch.setattr(runs, "_first_unproven_call", skips)
 
@@ -83,7 +83,7 @@ def reuse_run_id_of_caller(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def write_receipt_lazily(monkeypatch: pytest.MonkeyPatch) -> None:
-    def ended(draft: Draft, event: CallEnded) -> None:
+    def ended(draft: Draft, event: ServiceCallEnded) -> None:
         step._call_ended(draft, event)
         draft._forced = False
 
@@ -91,7 +91,7 @@ def write_receipt_lazily(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def keep_one_receipt_for_each_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    def ended(draft: Draft, event: CallEnded) -> None:
+    def ended(draft: Draft, event: ServiceCallEnded) -> None:
         step._call_ended(draft, event)
         latest = {receipt.call_id: receipt for receipt in draft.tx.receipts}
         draft.update(receipts=tuple(latest.values()))
@@ -100,7 +100,7 @@ def keep_one_receipt_for_each_call(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def store_no_receipt_after_confirm(monkeypatch: pytest.MonkeyPatch) -> None:
-    def ended(draft: Draft, event: CallEnded) -> None:
+    def ended(draft: Draft, event: ServiceCallEnded) -> None:
         receipts = draft.tx.receipts
         step._call_ended(draft, event)
         if draft.tx.decided:
@@ -110,7 +110,7 @@ def store_no_receipt_after_confirm(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _replace_handler(
-    monkeypatch: pytest.MonkeyPatch, handler: Callable[[Draft, CallEnded], None]
+    monkeypatch: pytest.MonkeyPatch, handler: Callable[[Draft, ServiceCallEnded], None]
 ) -> None:
-    event_type: type[Any] = CallEnded
+    event_type: type[Any] = ServiceCallEnded
     monkeypatch.setitem(step._HANDLERS, event_type, handler)

@@ -7,7 +7,7 @@ It also keeps the facts by which invariants I13 and I14 are judged, which no coo
 from dataclasses import dataclass
 from typing import NamedTuple, Self
 
-from trypact_coordinator.core.events import CallEnded, CommitRequested
+from trypact_coordinator.core.events import CommitRequested, ServiceCallEnded
 from trypact_coordinator.core.transaction import Transaction, participant_of
 
 # Each kind of work has a participant of its own.
@@ -161,12 +161,12 @@ class Run(NamedTuple):
             return run._replace(steps=(*map(Reserve, call.service.work), *run.steps))
         return None
 
-    def last_request(self) -> CallEnded | CommitRequested:
+    def last_request(self) -> ServiceCallEnded | CommitRequested:
         """Return the EndCall of a joined service, or the Commit of the initiator."""
         listed = self.branch_ids, self.call_ids, self.id
         if not self.call_id:
             return CommitRequested((), *listed, self.requires, self.failed_call_ids)
-        return CallEnded(
+        return ServiceCallEnded(
             self.call_id, *listed, self.caller_run_id, self.requires, self.failed_call_ids
         )
 

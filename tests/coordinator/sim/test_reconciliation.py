@@ -60,7 +60,7 @@ from trypact_coordinator.ports import (
     Skip,
     SkipAnswer,
 )
-from trypact_coordinator.runtime.reconciliation.repair import Outcome, Repaired, Step
+from trypact_coordinator.runtime.reconciliation.repair import Repaired, RepairOutcome, Step
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
@@ -300,7 +300,7 @@ async def test_branch_that_a_cancelled_transaction_lacks_becomes_stuck(site: Sit
     for _ in range(2):
         repaired = await site.coordinator.repairer.resolve("x", [("b", "b2")], AUDIT)
 
-    assert repaired.outcome is Outcome.STUCK
+    assert repaired.outcome is RepairOutcome.STUCK
     tx = await site.after(0)
     assert stuck_reason(tx).endswith(": b2 is MISSING in the journal and TRIED at b")
     assert [row.entry.command for row in site.store.audit] == ["reconcile"]
@@ -329,7 +329,7 @@ async def test_lost_branch_is_listed_before_the_decision(site: Site) -> None:
     (found,) = (await site.coordinator.comparer.from_fence("b", T0 - 1, "")).differences
     repaired = await site.coordinator.repairer.resolve("x", [("b", "b2")], AUDIT)
 
-    assert (found.kind, repaired.outcome) == (DifferenceKind.LOST_BRANCH, Outcome.PENDING)
+    assert (found.kind, repaired.outcome) == (DifferenceKind.LOST_BRANCH, RepairOutcome.PENDING)
     assert "It may have had further branches" in explain(await site.after(60), T0)
 
 
@@ -509,12 +509,12 @@ async def test_replay_goes_only_to_an_instance_with_its_action(site: Site) -> No
     other = Instance("a", "2", "nowhere", (("other", (Kind.SAGA,)),), 0)
     await registry.register(other)
     for _ in range(2):
-        assert (await site.replay("a", Operation.TRY)).outcome is Outcome.REPAIRED
+        assert (await site.replay("a", Operation.TRY)).outcome is RepairOutcome.REPAIRED
 
     await registry.register(replace(other, instance="1", endpoint="a"))
 
     repaired = await site.replay("a", Operation.TRY)
-    assert repaired == Repaired(Outcome.FAILED, "no live instance serves a.do (saga)", True)
+    assert repaired == Repaired(RepairOutcome.FAILED, "no live instance serves a.do (saga)", True)
 
 
 @on_virtual_time
@@ -524,8 +524,8 @@ async def test_replay_avoids_an_instance_that_was_unreachable(site: Site) -> Non
 
     results = [await site.replay("a", Operation.TRY) for _ in range(4)]
 
-    failed = Repaired(Outcome.FAILED, "nothing serves dead", is_transient=True)
-    assert sorted(results) == [*[Repaired(Outcome.REPAIRED)] * 3, failed]
+    failed = Repaired(RepairOutcome.FAILED, "nothing serves dead", is_transient=True)
+    assert sorted(results) == [*[Repaired(RepairOutcome.REPAIRED)] * 3, failed]
 
 
 @on_virtual_time
@@ -536,7 +536,7 @@ async def test_replay_waits_while_its_transaction_is_paused(site: Site) -> None:
 
     repaired = await site.replay("a", Operation.TRY)
 
-    assert (repaired.outcome, site.calls) == (Outcome.PENDING, ["TRY a"])
+    assert (repaired.outcome, site.calls) == (RepairOutcome.PENDING, ["TRY a"])
 
 
 @on_virtual_time
@@ -561,7 +561,7 @@ async def test_refused_replay_cancels_an_undecided_transaction(site: Site) -> No
 
     repaired = await site.replay("a", Operation.TRY)
 
-    assert repaired.outcome is Outcome.REPAIRED
+    assert repaired.outcome is RepairOutcome.REPAIRED
     assert (await site.after(0)).decision is Decision.CANCEL
 
 
@@ -573,18 +573,18 @@ async def test_refused_replay_of_a_message_goes_to_an_operator(site: Site) -> No
     )
     await site.after(1)
 
-    async def replay(answer: Answer) -> Outcome:
+    async def replay(answer: Answer) -> RepairOutcome:
         site.answers["b"] = answer
         return (await site.replay("b", Operation.DELIVER)).outcome
 
-    assert await replay(Refused("unknown field", failed=True)) is Outcome.STUCK
-    assert await replay(Refused("the account is closed")) is Outcome.STUCK
+    assert await replay(Refused("unknown field", failed=True)) is RepairOutcome.STUCK
+    assert await replay(Refused("the account is closed")) is RepairOutcome.STUCK
     tx = await site.after(0)
     assert stuck_reason(tx).endswith(": b is DELIVERED in the journal and MISSING at b")
     skip = SkipCommand("ada", "booked by hand", "b", journal_only=True)
     assert not (await site.coordinator.operators.run_command("x", skip)).stuck
     site.calls.clear()
-    assert (await replay(Ok()), site.calls) == (Outcome.UNCHANGED, [])
+    assert (await replay(Ok()), site.calls) == (RepairOutcome.UNCHANGED, [])
 
 
 @on_virtual_time
@@ -633,14 +633,14 @@ async def test_committed_replay_with_another_result_goes_to_an_operator(site: Si
     site.answers["a"] = Ok(b'{"seat": 1, "row": 2}')
     await site.execute("x")
     site.answers["a"] = Ok(b'{"row":2,"seat":1}')
-    assert await site.replay("a", Operation.TRY) == Repaired(Outcome.REPAIRED)
+    assert await site.replay("a", Operation.TRY) == Repaired(RepairOutcome.REPAIRED)
     site.answers["a"], site.rows["x", "a"] = Ok(b"7"), F.TRIED
     site.calls.clear()
 
     steps = [Step("x", branch_id, Operation.TRY, AUDIT) for branch_id in "ab"]
     (repaired,) = await site.coordinator.repairer.replay(steps)
 
-    assert (repaired.outcome, site.calls) == (Outcome.STUCK, ["TRY a"])
+    assert (repaired.outcome, site.calls) == (RepairOutcome.STUCK, ["TRY a"])
     assert 'returned {"seat": 1, "row": 2}, but the replay 7' in repaired.reason
     assert "TRIED at a; its replay has committed another" in stuck_reason(await site.after(0))
     found = await site.coordinator.comparer.from_journal(Query(), "", ())

@@ -52,10 +52,10 @@ class AsyncFence(NoFence):
     def __init__(self) -> None:
         super().__init__(is_async=True)
 
-    def run(self, calls: Any, work: Any) -> Any:
+    def apply_once(self, calls: Any, work: Any) -> Any:
         if self.is_down:
             raise trypact.errors.FenceUnavailable("connection refused")
-        return super().run(calls, work)
+        return super().apply_once(calls, work)
 
 
 class Service:

@@ -93,7 +93,7 @@ def check_fence(create: Callable[[], Any], state: Callable[[], object]) -> None:
     for ending in ENDINGS:
         call = IncomingCall(new_xid(), "b", "bank.pay", Kind.TCC, Operation.TRY, timeout_ms=5_000)
         with suppress(ZeroDivisionError, asyncio.CancelledError):
-            fence.run([call], Work(lambda *_, ending=ending: [end_with(ending)]))
+            fence.apply_once([call], Work(lambda *_, ending=ending: [end_with(ending)]))
         assert state() == before, ending
 
 

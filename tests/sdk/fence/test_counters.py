@@ -113,7 +113,7 @@ def test_lone_operation_of_a_counter_is_one_statement(
     create(inventory, 9)
     verbs = [declare(inventory, counter.add("purse", **NAMES))]
     verbs += [declare(inventory, counter.take("purse", **names)) for names in (NAMES, FREE, TOTAL)]
-    monkeypatch.setattr(inventory.fence, "run", None)
+    monkeypatch.setattr(inventory.fence, "apply_once", None)
 
     for verb, end in itertools.product(verbs, ("confirm", "cancel")):
         tried = new_try(verb, Move(1, 2))

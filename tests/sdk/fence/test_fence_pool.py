@@ -66,7 +66,7 @@ def in_handler(fence: Any, function: Callable[[Any], object] = driver_of) -> Any
         return [b""]
 
     call = IncomingCall(new_xid(), "pay", "bank.pay", Kind.TCC, Operation.TRY)
-    assert fence.run([call], Work(handler)) == [Ok()]
+    assert fence.apply_once([call], Work(handler)) == [Ok()]
     return results[0]
 
 

@@ -10,11 +10,11 @@ from trypact.fence import _rules as rules
 from trypact.fence._rules import (
     RESOLUTIONS,
     Claim,
-    Outcome,
     Row,
     Status,
-    outcome_of_handler,
+    Transition,
     resolve,
+    transition_after_handler,
 )
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
@@ -29,7 +29,7 @@ def row(status: Status, result: bytes = b"", reason: str = "") -> Row:
     return rules.decode_row("inventory.reserve", "tcc", status, result, reason)
 
 
-def resolved(operation: Operation, status: Status) -> Outcome | None:
+def resolved(operation: Operation, status: Status) -> Transition | None:
     """The outcome of a call whose row has the given status."""
     return resolve(Claim(call(operation), row(status, b"first", "why")), now_us=0)
 
@@ -102,7 +102,7 @@ def test_handler_result_is_stored_only_for_try_and_deliver(operation: Operation)
     has_result, status = operation in rules.WITH_RESULT, rules.DONE_STATUS[operation]
     before = None if has_result else row(Status.TRIED, b"first")
 
-    outcome = outcome_of_handler(Claim(call(operation), before), b"r")
+    outcome = transition_after_handler(Claim(call(operation), before), b"r")
 
     expected = (Ok(b"r"), row(status, b"r")) if has_result else (Ok(), row(status, b"first"))
     assert outcome == expected
@@ -110,7 +110,7 @@ def test_handler_result_is_stored_only_for_try_and_deliver(operation: Operation)
 
 def test_handler_refusal_is_stored_only_for_try() -> None:
     refused = {
-        operation: outcome_of_handler(Claim(call(operation), None), Refuse("no"))
+        operation: transition_after_handler(Claim(call(operation), None), Refuse("no"))
         for operation in Operation
     }
 
@@ -121,13 +121,13 @@ def test_handler_refusal_is_stored_only_for_try() -> None:
 def test_handler_exception_keeps_the_former_row() -> None:
     error, before = ValueError(), row(Status.TRIED)
 
-    assert outcome_of_handler(Claim(call(CONFIRM), before), error) == (error, before)
+    assert transition_after_handler(Claim(call(CONFIRM), before), error) == (error, before)
 
 
 def test_done_and_pending_status_belong_to_their_operation() -> None:
     for operation in Operation:
-        done = outcome_of_handler(Claim(call(operation), None), b"")
-        pending = outcome_of_handler(Claim(call(operation), None), PENDING)
+        done = transition_after_handler(Claim(call(operation), None), b"")
+        pending = transition_after_handler(Claim(call(operation), None), PENDING)
         assert done.row is not None
         assert pending.row is not None
         assert RESOLUTIONS[operation, done.row.status] is rules.Resolution.DONE

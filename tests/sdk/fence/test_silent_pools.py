@@ -108,7 +108,7 @@ def run_try(fence: Any, handler: Callable[[], object] = bool) -> None:
         return [b""]
 
     call = IncomingCall(trypact.new_xid(), "pay", "bank.pay", Kind.TCC, Operation.TRY)
-    assert isinstance(fence.run([call], Work(run))[0], Ok)
+    assert isinstance(fence.apply_once([call], Work(run))[0], Ok)
 
 
 @contextmanager

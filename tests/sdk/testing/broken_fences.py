@@ -39,7 +39,9 @@ class CorrectFence(Fence[Counter[str]]):
         self.calls: dict[tuple[str, str], tuple[IncomingCall, int]] = {}
         self.skipped: set[Any] = set()
 
-    def run(self, calls: Sequence[IncomingCall], work: Work[Counter[str]]) -> list[CallResult]:
+    def apply_once(
+        self, calls: Sequence[IncomingCall], work: Work[Counter[str]]
+    ) -> list[CallResult]:
         def handler(ledger: Counter[str], try_result: bytes) -> Any:
             (result,) = work.handler([Claim(calls[0], None)], ledger)
             if isinstance(result, Exception):

@@ -156,8 +156,8 @@ async def test_cases_fail_only_faulty_handlers_and_pass_only_observed_batches(
 class CommitsRefusals(SqlAlchemyFence):
     """Commits a run with refusals, as the libraries of 0.6.0 do."""
 
-    def _attempt_batch(self, calls: Sequence[IncomingCall], work: Any) -> Any:
-        return self._attempt(calls, work)
+    def _commit_batch(self, calls: Sequence[IncomingCall], work: Any) -> Any:
+        return self._claim_and_commit(calls, work)
 
 
 @pytest.mark.parametrize("has_cancel", [True, False])
@@ -218,8 +218,8 @@ async def test_cases_find_a_fence_that_is_wrong_only_in_batches(
     engine: sa.Engine, fault: Callable[[IncomingCall], IncomingCall], failing: list[str]
 ) -> None:
     class BrokenFence(SqlAlchemyFence):
-        def run(self, calls: Sequence[IncomingCall], work: Any, /) -> Any:
-            return super().run([*map(fault, calls)] if len(calls) > 1 else calls, work)
+        def apply_once(self, calls: Sequence[IncomingCall], work: Any, /) -> Any:
+            return super().apply_once([*map(fault, calls)] if len(calls) > 1 else calls, work)
 
     fence = BrokenFence(engine)
     fence.create_tables()

@@ -23,13 +23,13 @@ EXIT_AFTER_CALLS = """
 import itertools, os
 from trypact.fence import SqlAlchemyFence
 
-def run(*arguments, run=SqlAlchemyFence.run, calls=itertools.count(1)):
+def run(*arguments, run=SqlAlchemyFence.apply_once, calls=itertools.count(1)):
     results = run(*arguments)
     if next(calls) == {}:
         os._exit(9)
     return results
 
-SqlAlchemyFence.run = run
+SqlAlchemyFence.apply_once = run
 """
 # Ends the order service when it has inserted its order.
 EXIT_AFTER_FLUSH = """

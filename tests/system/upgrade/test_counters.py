@@ -30,7 +30,8 @@ bank.tcc("hold", request=Move, handler=hold)
 payload = b'{"id": 1, "n": 10}'
 for operation, xid in (argument.split(":") for argument in sys.argv[1:]):
     call = IncomingCall(xid, "b", "bank.hold", Kind.TCC, Operation(operation), payload=payload)
-    answers = bank.runner.run([call])
+    # The method is named `run` in 0.7.0.
+    answers = (getattr(bank.runner, "route", None) or bank.runner.run)([call])
     assert answers == [Ok()], answers
 """
 

@@ -20,7 +20,7 @@ from trypact_coordinator.message_fields import branch_state_name, kind_name, mic
 _LINEAR_MIN_US = 20_000
 
 
-class Outcome(Enum):
+class OperationStatus(Enum):
     """The result of an operation so far. The value is its CSS class."""
 
     OK = "ok"
@@ -33,7 +33,10 @@ class Outcome(Enum):
 
 
 # Any other answer is a failure.
-_OUTCOMES = {admin_pb2.ANSWER_KIND_OK: Outcome.OK, admin_pb2.ANSWER_KIND_PENDING: Outcome.PENDING}
+_STATUS_BY_ANSWER = {
+    admin_pb2.ANSWER_KIND_OK: OperationStatus.OK,
+    admin_pb2.ANSWER_KIND_PENDING: OperationStatus.PENDING,
+}
 _REFUSALS = (admin_pb2.ANSWER_KIND_REFUSED, admin_pb2.ANSWER_KIND_FAILED)
 # The operation that is being called in a branch state.
 _OUTSTANDING = {
@@ -54,7 +57,7 @@ class Bar:
     operation: str
     start: int
     end: int
-    outcome: Outcome = Outcome.IN_PROGRESS
+    status: OperationStatus = OperationStatus.IN_PROGRESS
     # The instants at which calls failed.
     failures: list[int] = field(default_factory=list)
     # The next scheduled call; 0 without one.
@@ -138,7 +141,7 @@ def waterfall(tx: admin_pb2.TransactionDetail, now: int) -> Waterfall:
     for bar in bars:
         instants += [bar.start, bar.end, *bar.failures, bar.next_at]
     instants = [at for at in instants if at]
-    finished = [bar.end - bar.start for bar in bars if bar.outcome is Outcome.OK]
+    finished = [bar.end - bar.start for bar in bars if bar.status is OperationStatus.OK]
     scale = TimeScale(instants, max([_LINEAR_MIN_US, *finished]))
     labels = _labels(tx, calls, bars, scale, shown_now, max(instants))
     return Waterfall(rows, scale, labels, calls.decided_at, shown_now)
@@ -185,10 +188,10 @@ class _Calls:
                     operation, min(self.start_of(branch, operation), at), at
                 )
             bar.end = at
-            bar.outcome = _OUTCOMES.get(entry.answer, Outcome.FAILING)
+            bar.status = _STATUS_BY_ANSWER.get(entry.answer, OperationStatus.FAILING)
             if operation == "try" and entry.answer in _REFUSALS:
-                bar.outcome = Outcome.REFUSED
-            elif bar.outcome is Outcome.FAILING:
+                bar.status = OperationStatus.REFUSED
+            elif bar.status is OperationStatus.FAILING:
                 bar.failures.append(at)
                 bar.failed_calls += 1
         return list(bars.values())
@@ -222,13 +225,13 @@ def _add_outstanding_call(
         start = calls.start_of(branch, operation)
         bar = Bar(operation, start, start)
         if next_at > now and (cancel_waits or not branch.attempts):
-            bar.outcome = Outcome.PLANNED
+            bar.status = OperationStatus.PLANNED
         bars.append(bar)
-    if bar.outcome is not Outcome.PLANNED:
+    if bar.status is not OperationStatus.PLANNED:
         bar.end = max(now, bar.end)
     if next_at > now:
         bar.next_at = next_at
-    if bar.outcome is Outcome.FAILING and calls.has_omissions:
+    if bar.status is OperationStatus.FAILING and calls.has_omissions:
         bar.failed_calls = max(bar.failed_calls, branch.attempts - (not next_at))
 
 
@@ -256,7 +259,7 @@ def _tone(
         return Tone.OK
     if tx.summary.stuck_reason and branch.id == tx.summary.waiting_for.id:
         return Tone.STUCK
-    if any(bar.outcome in (Outcome.FAILING, Outcome.PENDING) for bar in bars):
+    if any(bar.status in (OperationStatus.FAILING, OperationStatus.PENDING) for bar in bars):
         return Tone.WAITING
     return Tone.OPEN
 

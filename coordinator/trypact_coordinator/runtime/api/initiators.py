@@ -24,7 +24,6 @@ from trypact_coordinator.core.errors import (
     UnknownTransaction,
 )
 from trypact_coordinator.core.events import (
-    CallEnded,
     CancelDeliveryRequested,
     CommitRequested,
     LocalCommitReported,
@@ -33,6 +32,7 @@ from trypact_coordinator.core.events import (
     Registered,
     Reported,
     RollbackRequested,
+    ServiceCallEnded,
 )
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.scopes import INITIATOR, UNRESTRICTED, JoinedCall, Rights
@@ -256,7 +256,7 @@ class Initiators:
             raise
 
     async def end_call(
-        self, xid: str, ended: CallEnded, rights: Rights = UNRESTRICTED, secret: str = ""
+        self, xid: str, ended: ServiceCallEnded, rights: Rights = UNRESTRICTED, secret: str = ""
     ) -> None:
         """Record that a call is complete, with a receipt for the run that has sent it.
 
@@ -287,7 +287,9 @@ class Initiators:
         await self._end_run(xid, replace(run, deliveries=new, branch_ids=branch_ids))
         return await self._driver.wait(xid, CONDITION_FOR[until])
 
-    async def _end_run(self, xid: str, run: CallEnded | CommitRequested, actor: str = "") -> None:
+    async def _end_run(
+        self, xid: str, run: ServiceCallEnded | CommitRequested, actor: str = ""
+    ) -> None:
         """Process the last request of a run, and decide Cancel if the run lacks a participant."""
         try:
             await self._driver.initiator_request(xid, run)

@@ -64,7 +64,7 @@ _RETRY_AFTER_MS_MAX = 10_000
 _ANSWERED = frozenset({FenceStatus.TRIED, FenceStatus.REFUSED, FenceStatus.DELIVERED})
 
 
-class Outcome(IntEnum):
+class RepairOutcome(IntEnum):
     """The result of a repair. admin.proto has the same numbers, and describes each."""
 
     REPAIRED = 1
@@ -77,7 +77,7 @@ class Outcome(IntEnum):
 class Repaired(NamedTuple):
     """The result of a repair, with the participant's reason or error."""
 
-    outcome: Outcome
+    outcome: RepairOutcome
     reason: str = ""
     is_transient: bool = False
     # Whether later operations may run first, because this replay may depend on them.
@@ -241,10 +241,10 @@ class Repairer:
         """
         lost = await self._read_lost(xid, lost_branches)
         if isinstance(lost, Unknown):
-            return Repaired(Outcome.FAILED, lost.error, lost.is_transient)
+            return Repaired(RepairOutcome.FAILED, lost.error, lost.is_transient)
         if xid not in self._driver and await self._journal.load(xid) is None:
             if not is_half_done((each.spec.kind, each.fence) for each in lost):
-                return Repaired(Outcome.UNCHANGED)
+                return Repaired(RepairOutcome.UNCHANGED)
             if xid not in self._driver:
                 now, epoch = self._clock.now(), self._driver.epoch
                 self._driver.open(xid, lost_transaction(xid, lost, now, epoch, self._policy, audit))
@@ -254,14 +254,14 @@ class Repairer:
         if lacking := [each for each in lost if tx.branch(each.spec.id) is None]:
             ids = ", ".join(each.spec.id for each in lacking)
             why = f"the journal lacks the branches {ids}, which it can add only after the decision"
-            return Repaired(Outcome.PENDING, why)
+            return Repaired(RepairOutcome.PENDING, why)
         if tx.stuck:
-            return Repaired(Outcome.STUCK)
+            return Repaired(RepairOutcome.STUCK)
         if tx.decided and not before.decided:
-            return Repaired(Outcome.REPAIRED)
+            return Repaired(RepairOutcome.REPAIRED)
         for failed in reading.errors.values():
-            return Repaired(Outcome.FAILED, failed.error, failed.is_transient)
-        return Repaired(Outcome.UNCHANGED)
+            return Repaired(RepairOutcome.FAILED, failed.error, failed.is_transient)
+        return Repaired(RepairOutcome.UNCHANGED)
 
     async def _read_lost(self, xid: str, keys: Sequence[tuple[str, str]]) -> list[Branch] | Unknown:
         lost: dict[str, Branch] = {}
@@ -284,16 +284,16 @@ class Repairer:
         """
         page = await self._load_page(steps)
         if not page:
-            return [Repaired(Outcome.UNCHANGED)]
+            return [Repaired(RepairOutcome.UNCHANGED)]
         own = {step.key: replace(tx, branches=(branch,)) for step, tx, branch in page}
         reading = await self._fences.read(own.values())
         for failed in reading.errors.values():
-            return [Repaired(Outcome.FAILED, failed.error, failed.is_transient)]
+            return [Repaired(RepairOutcome.FAILED, failed.error, failed.is_transient)]
         due = _due_steps(page, reading)
         first, tx, branch = page[0]
         # An operator may be correcting the branch by hand.
         if first in due and tx.paused and branch.state not in SETTLED:
-            return [Repaired(Outcome.PENDING, "it is paused; resume it, or skip the branch")]
+            return [Repaired(RepairOutcome.PENDING, "it is paused; resume it, or skip the branch")]
         if due:
             await self._journal.audit.write(*(step.audit for step in due))
         results: list[Repaired] = []
@@ -301,10 +301,13 @@ class Repairer:
         for step, tx, branch in page:
             if needs_skip(tx, branch):
                 is_postponed = branch.reason != DIVERGED
-                return [*results, Repaired(Outcome.STUCK, branch.reason, is_postponed=is_postponed)]
+                return [
+                    *results,
+                    Repaired(RepairOutcome.STUCK, branch.reason, is_postponed=is_postponed),
+                ]
             # An earlier request may have ended before it could record the answer of this step.
             if not (step in due or _has_answer(step, tx, branch, reading)):
-                results.append(Repaired(Outcome.UNCHANGED))
+                results.append(Repaired(RepairOutcome.UNCHANGED))
                 continue
             try:
                 results.append(await self._send(step, tx, branch))
@@ -312,7 +315,7 @@ class Repairer:
                 if not results:
                     raise
                 break
-            if results[-1] != Repaired(Outcome.REPAIRED) or self._clock.now() > deadline:
+            if results[-1] != Repaired(RepairOutcome.REPAIRED) or self._clock.now() > deadline:
                 break
         return results
 
@@ -345,33 +348,33 @@ class Repairer:
                     await self._driver.request(xid, Inspected(fences, diverged=branch_id))
                 else:
                     await self._driver.request(xid, PauseCommand(audit.actor, DIVERGED))
-                return Repaired(Outcome.STUCK, f"{how}, which the participant has committed")
+                return Repaired(RepairOutcome.STUCK, f"{how}, which the participant has committed")
             case Ok():
                 if branch.state not in SETTLED and branch.stuck:
                     await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
                 elif branch.stuck and operation is last_operation(branch.role, tx.decision):
                     await self._driver.request(xid, Inspected((), replayed=branch_id))
-                return Repaired(Outcome.REPAIRED)
+                return Repaired(RepairOutcome.REPAIRED)
             case Pending():
-                return Repaired(Outcome.PENDING)
+                return Repaired(RepairOutcome.PENDING)
             case Refused(reason=reason):
                 tx = await self._apply(tx, await self._fences.read([own]), refused=branch_id)
                 if operation is Operation.TRY and tx.decision is Decision.CANCEL:
-                    return Repaired(Outcome.REPAIRED, reason)
-                return Repaired(Outcome.STUCK, reason, is_postponed=True)
+                    return Repaired(RepairOutcome.REPAIRED, reason)
+                return Repaired(RepairOutcome.STUCK, reason, is_postponed=True)
             case Unknown(error, failure=Failure.HANDLER_FAILED):
                 return await self._record_failure(tx, branch, error)
             case DatabaseChosen():
                 why = "the branch ran before its participant had several databases"
-                return Repaired(Outcome.FAILED, f"{why}; repair it and its fence row by hand")
+                return Repaired(RepairOutcome.FAILED, f"{why}; repair it and its fence row by hand")
             case Unknown(error, is_transient=is_transient):
-                return Repaired(Outcome.FAILED, error, is_transient)
+                return Repaired(RepairOutcome.FAILED, error, is_transient)
             case retry:
                 reason = retry.reason or "the participant returned RETRY"
                 is_transient = retry.after_ms < _RETRY_AFTER_MS_MAX
                 if retry.failure or is_transient:
                     is_postponed = retry.failure is None
-                    return Repaired(Outcome.FAILED, reason, is_transient, is_postponed)
+                    return Repaired(RepairOutcome.FAILED, reason, is_transient, is_postponed)
                 return await self._record_failure(tx, branch, reason)
 
     async def _record_failure(self, tx: Transaction, branch: Branch, error: str) -> Repaired:
@@ -382,7 +385,7 @@ class Repairer:
         """
         reading = await self._fences.read([replace(tx, branches=(branch,))])
         await self._apply(tx, reading, refused=branch.spec.id)
-        return Repaired(Outcome.FAILED, error, is_postponed=branch.stuck)
+        return Repaired(RepairOutcome.FAILED, error, is_postponed=branch.stuck)
 
 
 def _is_next(step: Step, tx: Transaction, branch: Branch, fence: FenceStatus | None) -> bool:

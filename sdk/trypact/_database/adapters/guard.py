@@ -195,7 +195,7 @@ class SqlTransaction(SqlConnection):
 
     # ------------------------------------------------------------ handlers
 
-    def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
+    def guard_handler(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
         """Run a handler with the connection, and check that the transaction is intact afterwards.
 
         Args:

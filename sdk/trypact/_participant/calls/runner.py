@@ -1,8 +1,8 @@
-"""Finds the database and the handler of calls, and runs the calls through the fence.
+"""Finds the database and the handler of calls, and passes the calls to the fence.
 
 A plain function has a local transaction for each call. The calls of a batch handler share one, and
 so do the calls of all statements and counters. Each handler can also run a call alone, because the
-calls of a failed batch are repeated individually.
+calls of a failed batch are retried individually.
 """
 
 import math
@@ -101,17 +101,18 @@ class Runner:
             return None
         return key if self.databases.is_identified(call.database, call.fence_id) else None
 
-    def run(self, calls: Sequence[IncomingCall], *, is_batch: bool = False) -> list[CallResult]:
-        """Answer one call, or a batch of calls with one database and one `batch_key`.
+    def route(self, calls: Sequence[IncomingCall], *, is_batch: bool = False) -> list[CallResult]:
+        """Pass calls to their fence with their handler, and return the answers.
 
-        It blocks, and needs a greenlet if the fence is async. Raises HandlerNotFound,
-        DatabaseChosen, OtherFence, and the errors of `Fence.run`.
+        It takes one call, or a batch with one database and one `batch_key`. It blocks, and needs a
+        greenlet if the fence is async. Raises HandlerNotFound, DatabaseChosen, OtherFence, and the
+        errors of `Fence.apply_once`.
         """
         worker = object()
         timeout_s = calls[0].timeout_ms / 1000 or math.inf
         self._busy[worker] = calls[0].database, time.monotonic() + timeout_s
         try:
-            return self._run(calls, is_batch)
+            return self._find_handler_and_fence(calls, is_batch)
         finally:
             del self._busy[worker]
 
@@ -122,7 +123,9 @@ class Runner:
         now = time.monotonic()
         return sum(name == database and at < now for name, at in busy) >= self.workers
 
-    def _run(self, calls: Sequence[IncomingCall], is_batch: bool) -> list[CallResult]:
+    def _find_handler_and_fence(
+        self, calls: Sequence[IncomingCall], is_batch: bool
+    ) -> list[CallResult]:
         first = calls[0]
         handlers = list(map(self.actions.handler_of, calls))
         if self.databases.are_named and not first.database:
@@ -131,13 +134,13 @@ class Runner:
         fence = self.databases.identified(first.database, first.fence_id, age_max_s)
         calls = list(map(BoundHandler.with_no_cancel, handlers, calls))
         if is_batch and handlers[0].function is None:
-            return self._run_statements(handlers, calls, cast("SqlFence[Any]", fence))
-        # A failed batch is repeated call by call, which would run a single call's function twice.
+            return self._pass_statements_to_fence(handlers, calls, cast("SqlFence[Any]", fence))
+        # A failed batch is retried call by call, which would run a single call's function twice.
         if len(calls) == 1:
-            return self._run_alone(handlers[0], calls[0], fence)
-        return fence.run(calls, self._function_batch)
+            return self._pass_call_to_fence(handlers[0], calls[0], fence)
+        return fence.apply_once(calls, self._function_batch)
 
-    def _run_alone(
+    def _pass_call_to_fence(
         self, handler: BoundHandler, call: IncomingCall, fence: Fence
     ) -> list[CallResult]:
         if handler.function is None:
@@ -147,9 +150,9 @@ class Runner:
             work = self._lone_function
         if call.rehearsal:
             work = work._replace(handler=partial(_rehearse, work.handler))
-        return fence.run([call], work)
+        return fence.apply_once([call], work)
 
-    def _run_statements(
+    def _pass_statements_to_fence(
         self,
         handlers: Sequence[BoundHandler],
         calls: Sequence[IncomingCall],
@@ -170,17 +173,17 @@ class Runner:
         except Exception as error:
             return fence.fail_batch(calls, work, error)
         work = work._replace(batch_lock_wait_ms=statements.batch_lock_wait_ms(handlers, calls))
-        return fence.run(list(map(statements.with_effect, handlers, calls)), work)
+        return fence.apply_once(list(map(statements.with_effect, handlers, calls)), work)
 
     def _work(self, invoke: Invoke, *, is_batch: bool = False, runs_user_code: bool = True) -> Work:
         return Work(
-            partial(self.run_claimed, invoke),
+            partial(self.decode_and_invoke, invoke),
             runs_user_code=runs_user_code,
             is_batch=is_batch,
             on_lock_wait=self.running.report_lock_wait,
         )
 
-    def run_claimed(
+    def decode_and_invoke(
         self, invoke: Invoke, claims: Sequence[Claim], handle: object
     ) -> list[HandlerResult]:
         """Decode the calls without a stored answer, pass them to `invoke`, and encode its results.
@@ -205,7 +208,7 @@ class Runner:
     def check_database(self) -> None:
         """Compare the handlers with the only database; tenants are compared at their first call.
 
-        It blocks as `run` does. Raises UnfitTable and FenceUnavailable.
+        It blocks as `route` does. Raises UnfitTable and FenceUnavailable.
         """
         if self.databases.are_named:
             return

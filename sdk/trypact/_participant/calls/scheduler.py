@@ -3,7 +3,7 @@
 A worker is a thread, or for async handlers a greenlet in a task of the event loop. So no code below
 the scheduler is async. The scheduler owns the tasks, so a client that disconnects cancels none.
 
-Calls of one branch run one after another. A repeated call joins the running one and gets its
+Calls of one branch run one after another. A duplicate joins the running call and gets its
 answer, so a handler that hangs occupies one worker, and not one more for each retry. A call that
 has not started in time is returned to the coordinator, which calls again after its back-off.
 
@@ -205,7 +205,7 @@ class Scheduler:
         self._schedule_timeout_check()
 
     async def close(self, grace: float = 0.0) -> None:
-        """Start no further calls, and wait for the running ones. Repeated calls have no effect.
+        """Start no further calls, and wait for the running ones. It is idempotent.
 
         Threads cannot be interrupted, so this waits until they end. Async handlers that still run
         after `grace` seconds are cancelled, which rolls back their local transactions. The
@@ -249,10 +249,10 @@ class Scheduler:
             self._enqueue(queued, batch_key)
 
     def _release_branch(self, queued: _QueuedCall) -> list[_QueuedCall]:
-        """Return a finished call with its repetitions, and queue the other calls of its branch."""
+        """Return a finished call with its duplicates, and queue the other calls of its branch."""
         answered = [queued]
         for other in self._branches.pop(key_of(queued.call)):
-            if _repetition_key(other) == _repetition_key(queued):
+            if _duplicate_key(other) == _duplicate_key(queued):
                 answered.append(other)
             else:
                 self._add(other)
@@ -295,7 +295,7 @@ class Scheduler:
             if queue.batch_key:
                 self._start_batch(_Batch(queue, queued, self._loop.time()))
             else:
-                self._start_worker(self._run_individually, queue, queued[0])
+                self._start_worker(self._serve_scheduled_calls, queue, queued[0])
 
     def _next_queue(self) -> _Queue | None:
         """Return the queue whose turn it is, if a worker is free for it."""
@@ -336,7 +336,7 @@ class Scheduler:
         if self._runner.batch_size > 1:
             batch.queue.blocking = batch
         timer = self._loop.call_later(BATCH_WAIT_MAX_S, self._on_slow_batch, batch.queue)
-        self._start_worker(self._run_batch, batch, timer)
+        self._start_worker(self._serve_scheduled_batch, batch, timer)
 
     def _start_worker(self, work: Callable[[*ArgumentsT], None], *arguments: *ArgumentsT) -> None:
         """Run a blocking function on a thread, or for an async fence in the greenlet of a task."""
@@ -359,10 +359,10 @@ class Scheduler:
 
     # ------------------------------------------------------------ on a worker
 
-    def _run_individually(self, queue: _Queue, queued: _QueuedCall | None) -> None:
-        """Run a call, and further ones of its queue until a less busy queue waits."""
+    def _serve_scheduled_calls(self, queue: _Queue, queued: _QueuedCall | None) -> None:
+        """Serve a call, and further calls of its queue until a less busy queue needs a worker."""
         while queued is not None:
-            self._finished += self._run([queued], is_batch=False)
+            self._finished += self._pass_to_runner([queued], is_batch=False)
             # A task would pass its context variables on to the next call.
             queued = None if self._runner.is_async else self._next_individual(queue)
             if queued is not None and not self._collect_scheduled:
@@ -383,16 +383,17 @@ class Scheduler:
                     return None
             return self._limit_waits(calls.popleft(), now)
 
-    def _run_batch(self, batch: _Batch, timer: TimerHandle) -> None:
-        finished = self._run(batch.queued, is_batch=True)
+    def _serve_scheduled_batch(self, batch: _Batch, timer: TimerHandle) -> None:
+        finished = self._pass_to_runner(batch.queued, is_batch=True)
         self._on_loop(self._on_batch_done, batch, timer, finished)
 
-    def _run(self, queued: Sequence[_QueuedCall], *, is_batch: bool) -> list[_Finished]:
+    def _pass_to_runner(self, queued: Sequence[_QueuedCall], *, is_batch: bool) -> list[_Finished]:
+        """Return the result or the error of each call, so that no call stays unanswered."""
         try:
             with self._context():
-                results = self._runner.run([one.call for one in queued], is_batch=is_batch)
+                results = self._runner.route([one.call for one in queued], is_batch=is_batch)
             return list(zip(queued, results, strict=True))
-        except BaseException as error:  # without a result the coordinator would wait
+        except BaseException as error:
             if len(queued) == 1 or isinstance(error, FenceUnavailable | OtherFence):
                 return [(one, error) for one in queued]
             message = "a batch of %d calls failed; they run individually: %r"
@@ -425,7 +426,7 @@ class Scheduler:
         self._on_results(finished, queue)
 
     def _on_results(self, results: Iterable[_Finished], ended: _Queue | None) -> None:
-        """Start the next calls, and answer these calls and the repeated ones that joined them.
+        """Start the next calls, and answer these calls and the duplicates that have joined them.
 
         `ended` is the queue whose worker has become free, if one has.
         """
@@ -496,7 +497,7 @@ def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:
     return late
 
 
-def _repetition_key(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool, str, str]:
+def _duplicate_key(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool, str, str]:
     call = queued.call
     return call.action, call.kind, call.operation, call.rehearsal, call.database, call.fence_id
 

@@ -45,11 +45,11 @@ def blocking_handler(
     takes_connection, session_type = _annotated_handle(
         subject, function, position, is_async=is_async
     )
-    call = partial(_abandoning_sessions, call)
+    call = partial(_invoke_or_abandon_sessions, call)
     if takes_connection:
         return call
 
-    def run(*arguments: object) -> object:
+    def invoke_with_session(*arguments: object) -> object:
         *others, connection = arguments
         if (session := _open_session(session_type, connection)) is None:
             return call(*arguments)
@@ -60,10 +60,10 @@ def blocking_handler(
             sessions.commit()
         return result
 
-    return run
+    return invoke_with_session
 
 
-def _abandoning_sessions(function: Callable[..., object], *arguments: object) -> object:
+def _invoke_or_abandon_sessions(function: Callable[..., object], *arguments: object) -> object:
     """Call a function, and deny its sessions to its tasks if it fails or refuses any call."""
     try:
         result = function(*arguments)

@@ -114,10 +114,10 @@ class SqlRows:
             self._written[key] = None if reason == _WITHOUT_TRY else row
         return [Claim(call, before[key_of(call)]) for call in calls]
 
-    def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
+    def guard_handler(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
         if not self._is_guarded:
             return handler(self._transaction)
-        return self._transaction.run(handler, subject)
+        return self._transaction.guard_handler(handler, subject)
 
     def store(self, rows: Mapping[Key, Row | None], now_us: int) -> None:
         changed = []

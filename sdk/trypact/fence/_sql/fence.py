@@ -56,7 +56,7 @@ class SqlFence(Fence[HandleT]):
             with self._rows.transaction(time_limits(), read_only=True) as transaction:
                 return query(transaction)
 
-        return self._retry(attempt)
+        return self._retry_aborted(attempt)
 
     def identity_if_writable(self) -> str:
         """Return the fence's id, after checking that its table accepts writes.
@@ -64,7 +64,7 @@ class SqlFence(Fence[HandleT]):
         Raises FenceUnavailable if the database is down or read-only, and the library's error if the
         user lacks the privilege.
         """
-        return self._retry(self._rows.identity_if_writable) or self.identity()
+        return self._retry_aborted(self._rows.identity_if_writable) or self.identity()
 
     @property
     def fits_one_round_trip(self) -> bool:

@@ -2,8 +2,8 @@
 
 The user's statement and the change of the fence row become two parts of one SQL statement, which
 commits itself. It fails unless the call is a first Try or Deliver, or the Confirm or Cancel of a
-branch in TRIED; `Fence.run` then applies the rules. Without this shortcut, such a call needs 1.3 to
-1.6 times the CPU time.
+branch in TRIED; `Fence.apply_once` then applies the rules. Without this shortcut, such a call needs
+1.3 to 1.6 times the CPU time.
 """
 
 from functools import lru_cache
