@@ -1,4 +1,7 @@
-"""Runs coroutines on an event loop for other threads, and leaves no caller waiting at its end."""
+"""Runs coroutines on an event loop for other threads.
+
+`close` ends all submitted calls, so that no thread waits forever for a loop that has stopped.
+"""
 
 import asyncio
 import threading

@@ -1,7 +1,10 @@
-"""Makes a handler that runs again after a restore repeat its first run, or stop.
+"""Keeps a replay of a handler consistent with its first run.
 
-A restored database lacks the handler's writes, but its messages have been delivered. Their ids
-therefore depend only on the handler's call, so that receivers recognise them as duplicates.
+After a participant's database is restored from a backup, `trypact reconcile` replays the calls
+whose writes were lost. The messages of the first run have already been delivered, and the replay
+creates them again. Their ids are therefore derived from the handler's call, so that receivers
+recognise them as duplicates. A step that cannot be reproduced calls `forbid_replay`, which stops
+the replay.
 """
 
 import hashlib
@@ -65,7 +68,8 @@ def message_id(topic: str, key: str) -> str:
     if run.has_ended:
         return uuid7()
     if not run.origin:
-        # The calls then run individually, and the log of that omits the text of the error.
+        # The error makes the calls run individually, which succeeds. The problem is logged here,
+        # because the log line of a failed batch omits the error's text.
         problem = f"a message of {topic} in a batch has no id; pass `id=call.derived_id(name)`"
         logger.warning(problem)
         raise ParticipantError(problem)

@@ -241,6 +241,6 @@ async def test_coordinators_forward_requests_with_tls(folder: Path, postgres_url
         trypact.Client(second.address, request_timeout=SECONDS_MAX) as asking,
     ):
         tx = starting.transaction("order", xid="17")
-        await starting._run(tx._ensure_begun())
+        await starting._perform_requests(tx._ensure_begun())
 
         assert (await asking.get("17")).decision is trypact.Decision.UNDECIDED

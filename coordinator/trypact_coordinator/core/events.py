@@ -84,7 +84,8 @@ class Unknown(msgspec.Struct, frozen=True, gc=False):
 
     error: str
     failure: Failure = Failure.NO_ANSWER
-    # The reply is no message of the protocol, so it does not show that the call was processed.
+    # The reply could not be decoded. It may come from a proxy, so it does not show that the
+    # participant has processed the call.
     is_undecodable: bool = False
     # The id of the participant's fence, if the call has not run because it names another one.
     fence_id: str = ""
@@ -263,7 +264,10 @@ class RetryCommand(OperatorCommand, frozen=True, gc=False):
 
 
 class Reconnected(OperatorCommand, frozen=True, gc=False):
-    """End the back-off of a participant's branches, but no delay that it has requested."""
+    """End the back-off of a participant's branches, because the participant is reachable again.
+
+    A delay that the participant has requested itself still applies.
+    """
 
     participant: str
 

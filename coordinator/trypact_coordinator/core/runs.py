@@ -1,17 +1,21 @@
-"""The rule that a commit confirms only what its own run has seen, and all that the run needs.
+"""Checks that a commit confirms exactly the work of the run that requests it.
 
-A run is one execution of a block: that of the initiator, or that of a service which has joined a
-call. A transaction can have many runs, because a request is repeated after a crash, and proxies
-deliver calls twice. At its end, a run lists its branches and the calls that it takes for a success.
+A *run* is one execution of an interactive transaction's block, either in the initiator or in a
+service that has joined the transaction through a *service call*. One transaction can have many
+runs, because an initiator retries after a crash, and a proxy may deliver a service call twice.
+These runs may take different paths, and a commit must not confirm a mixture of them. So the last
+request of a run lists the branches that it has added, and the service calls whose responses it has
+treated as successful.
 
-A response does not show that a service has joined, because a gateway or an error handler can send
-it too. The id of a call does not show which request it was, because the runs may make different
-calls. So each call carries the id of its run, and the service passes that id on when it ends the
-call. The resulting `Receipt` is valid for this run alone. Decision 0026 has the alternatives.
+A successful response does not prove that the called service has joined, because a gateway or an
+error handler can send it too. The service therefore reports the end of the service call to the
+coordinator, which stores a `Receipt`. The id of a service call does not identify a request either,
+because two runs may use the same id for different requests. So each service call also carries the
+id of its run, and the receipt is valid only for that run. Decision 0026 has the alternatives.
 
-A library cannot list a call that a circuit breaker, a cache or another thread has hidden from it.
-So a run also names the participants or actions that it requires, and each needs a branch
-(decision 0057).
+A library cannot list a service call that it has never seen, for example because a circuit breaker
+or a cache has answered it, or because another thread has made it. So a run can also name the
+participants or actions that it requires, and each of them must have a branch (decision 0057).
 """
 
 from collections.abc import Container, Sequence
@@ -32,7 +36,8 @@ from trypact_coordinator.core.transaction import Decision, Transaction
 # The last request of a run.
 Run = ServiceCallEnded | CommitRequested
 
-# Limits the names that an error quotes, so that its remedy fits into the reason of a Cancel.
+# The limit for the names that an error quotes. The error may become the reason of a Cancel, whose
+# size is limited, and the remedy at its end must not be cut off.
 _QUOTED_BYTES_MAX = 160
 
 _SKIPPED_CALL_CAUSES = (
@@ -57,17 +62,20 @@ def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> No
 
     Args:
         tx: the transaction.
-        run: lists the run's branches, calls and required participants or actions.
+        run: lists the run's branches, service calls and required participants or actions.
         added: the deliveries that are added together with this request.
 
-    Raises ParticipantMissing, CallNotJoined for a call that has failed or lacks its receipt, and
-    XidConflict for other branches. After a Confirm, a run that accounts for all branches gets
-    AlreadyConfirmed in place of the first two, because it must not report that the order has
-    failed. Any other run gets XidConflict, because it may be another order with the same xid.
+    Before the decision, raises ParticipantMissing if a required participant has no branch, and
+    CallNotJoined if a service call has failed or lacks its receipt. Raises XidConflict if the
+    transaction's branches differ from the run's, because it may be another order with the same xid.
+
+    After a Confirm, an incomplete run with matching branches gets AlreadyConfirmed instead of the
+    first two errors, so that its caller does not report a confirmed order as failed.
     """
     missing = _missing_requirements(tx, run)
     unproven = _first_unproven_call(tx, run)
-    # Checked first, because a skipped or unproven call often explains the unlisted branches.
+    # These are checked first, because a skipped or unproven service call is often the reason why
+    # the branches differ, and is the more useful error.
     if missing and not tx.decided:
         cause = (
             _SKIPPED_CALL_CAUSES
@@ -79,7 +87,8 @@ def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> No
         raise CallNotJoined(_explain_call(tx, run, unproven))
     prefix = f"{run.call_id}/" if isinstance(run, ServiceCallEnded) else ""
     _require_same_branches(tx, prefix, run.branch_ids, run.call_ids, added)
-    # A cancelled transaction stores no receipts. Its runs get the Cancel when they commit.
+    # Only a confirmed transaction is checked here. A cancelled one stores no receipts, and its runs
+    # get AlreadyCancelled when they commit.
     if tx.decision is Decision.CONFIRM and (missing or unproven is not None):
         gap = (
             _describe_missing(tx, missing)
@@ -93,17 +102,18 @@ def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> No
 
 
 def is_in_call(branch_id: str, call_ids: Container[str]) -> bool:
-    """Return whether a branch id begins with one of the call ids and a slash."""
+    """Return whether a branch belongs to one of the service calls, whose id is then its prefix."""
     return any(
         branch_id[:end] in call_ids for end, character in enumerate(branch_id) if character == "/"
     )
 
 
 def _missing_requirements(tx: Transaction, run: Run) -> list[str]:
-    """Return the entries of `requires` without a tcc or saga branch of the run or of its calls.
+    """Return the required participants and actions for which the run has no tcc or saga branch.
 
-    The answer to the Try is not read here, because a recovery can have lost it. No transaction is
-    confirmed before each of its Tries is OK.
+    The branches of the run's service calls count too. It is enough that a branch exists: the answer
+    to its Try may have been lost in a recovery, and no transaction is confirmed before each of its
+    Tries is OK anyway.
     """
     if not run.requires:
         return []
@@ -115,9 +125,10 @@ def _missing_requirements(tx: Transaction, run: Run) -> list[str]:
 
 
 def _first_unproven_call(tx: Transaction, run: Run) -> str | None:
-    """Return a call that has failed or has no receipt for this run.
+    """Return the id of a service call that has failed or has no receipt for this run.
 
-    A receipt does not save a failed call, because its caller may have paid in another way.
+    A failed service call is rejected even if it has a receipt. Its caller has seen an error, and
+    may have done the work in another way, such as with a second payment.
     """
     if run.failed_call_ids:
         return run.failed_call_ids[0]
@@ -153,10 +164,11 @@ def _require_same_branches(
     call_ids: Sequence[str],
     added: Sequence[str],
 ) -> None:
-    """Raise XidConflict unless the branches with a prefix are those of the run and of its calls.
+    """Raise XidConflict unless the run accounts for exactly the branches under its prefix.
 
-    A caller does not see the branches of its calls. The EndCall that has left the call's receipt
-    has accounted for them.
+    A run lists only its own branches, because it cannot see those that its service calls have
+    added. Any branch under the id of a listed service call is accepted here, since the EndCall
+    request of that service call has been checked in the same way.
     """
     known = [as_submitted(branch.spec).id for branch in tx.branches]
     listed = {*branch_ids, *added}

@@ -29,7 +29,8 @@ VIEWER = "viewer"
 OPERATOR = "operator"
 PAYLOADS = "payloads"
 ADMIN = "admin"
-# The forms of all scopes. A PATTERN is the name of an action or a topic, or its first words and .*
+# The forms of all scopes. A PATTERN is the name of an action or a topic, such as `order.paid`, or a
+# prefix with a wildcard, such as `order.*`.
 SCOPES = (
     INITIATOR,
     f"{INITIATOR}:PATTERN",
@@ -43,7 +44,8 @@ SCOPES = (
 )
 # The paths of the URLs that a participant's token may register.
 _URL_PATHS = ("/trypact", "/trypact/")
-# The scope and the remark that a denial suggests when the request names no action or participant.
+# If a request names no action or participant, a denial cannot suggest an exact scope. It then
+# suggests this scope, and appends this remark.
 _UNSPECIFIC = {
     INITIATOR: (INITIATOR, f". The scope {INITIATOR}:PATTERN would allow only some actions"),
     PARTICIPANT: (f"{PARTICIPANT}:NAME", ". Replace NAME with the name of the participant"),
@@ -51,13 +53,13 @@ _UNSPECIFIC = {
 
 
 class JoinedCall(NamedTuple):
-    """The incoming call of a service that joins a transaction, as the service presents it."""
+    """The service call through which a service joins a transaction, as read from its headers."""
 
     id: str
     secret: str = ""
 
     def contains(self, branch_id: str) -> bool:
-        """Return whether a branch belongs to this call, or to one of its nested calls."""
+        """Return whether a branch belongs to this service call, or to one that is nested in it."""
         return branch_id.startswith(f"{self.id}/")
 
 
@@ -102,7 +104,7 @@ class Rights:
             raise self._lacks(f"{PARTICIPANT}:{name}")
 
     def may_name(self, name: str) -> bool:
-        """Return whether the caller's branches may name an action or a topic."""
+        """Return whether the caller may add branches for this action or topic."""
         return INITIATOR in self._granted or self._matches(INITIATOR, name)
 
     def may_subscribe(self, topic: str) -> bool:
@@ -141,7 +143,8 @@ class Rights:
                     check_action(branch.action)
                 raise self._lacks(f"{INITIATOR}:{branch.topic or branch.action}")
             if branch.pivot and branch.is_local_commit:
-                # Its report needs this right, and the initiator's rows are committed by then.
+                # The initiator needs this right later to report the local commit. It is checked
+                # now, because by then the initiator's rows are committed.
                 self.require_participant(branch.participant)
 
     def require_xid(self, xid: str, reserved: tuple[str, ...]) -> None:
@@ -159,9 +162,10 @@ class Rights:
     def owns(self, tx: Transaction) -> bool:
         """Return whether the caller may read, retry and decide a transaction.
 
-        Even `admin` does not own the transactions of others, because only the commands of operators
-        are audited. A transaction that was started without a token belongs to all callers that
-        could have started it, so that a service can receive its first token at any time.
+        Even `admin` does not own the transactions of others. It must use the operators' commands,
+        because only these are audited. A transaction that was started without a token belongs to
+        every caller that could have started it, so that a service can be given its first token
+        while it has open transactions.
         """
         if tx.spec.initiator == self.name or self.is_unrestricted:
             return True
@@ -180,11 +184,11 @@ class Rights:
         )
 
     def require_call(self, tx: Transaction, call: JoinedCall) -> None:
-        """Require that the caller has received a call of the transaction.
+        """Require proof that the caller has received this service call of the transaction.
 
-        The owner needs the call's secret too, because it may have taken the xid and the call's id
-        from a request that anyone can send. An interactive transaction without an owner has no
-        secret, so any initiator can join it.
+        The proof is the secret in the service call's headers. Even the transaction's owner needs
+        it, because the owner too may have read the xid and the id from a forged request. An
+        interactive transaction without an owner has no secret, so any initiator can join it.
         """
         if not tx.spec.interactive:
             raise NotAllowed(

@@ -215,7 +215,7 @@ def _registered(draft: Draft, event: Registered) -> None:
     draft.admit(branches, event.actor)
 
 
-def _call_ended(draft: Draft, event: ServiceCallEnded) -> None:
+def _service_call_ended(draft: Draft, event: ServiceCallEnded) -> None:
     tx = draft.tx
     runs.require_complete(tx, event)
     if tx.decision is Decision.CANCEL or tx.pruned:
@@ -228,7 +228,8 @@ def _call_ended(draft: Draft, event: ServiceCallEnded) -> None:
         draft.update(ended_calls=(*tx.ended_calls, event.call_id))
         draft.log(EntryKind.CALL_ENDED, detail=event.call_id)
         draft.write_forced()
-    # Even after Confirm, because a repeated run needs receipts of its own to get that outcome.
+    # The receipt is stored even after a Confirm, because a retried run needs receipts of its own
+    # for its commit to return that outcome.
     receipt = Receipt(event.call_id, event.caller_run_id)
     if event.caller_run_id and receipt not in tx.receipts:
         draft.update(receipts=(*tx.receipts, receipt)[-RECEIPTS_MAX:])
@@ -250,7 +251,8 @@ def _commit_requested(draft: Draft, event: CommitRequested) -> None:
     draft.admit(event.deliveries)
     draft.update(auto_commit=True)
     draft.log(EntryKind.COMMIT_REQUESTED)
-    # Even if the decision has to wait, because this record excludes the branches of other runs.
+    # The record is forced even if the decision has to wait, because from now on no other run may
+    # add a branch, not even after a restart.
     draft.write_forced()
 
 
@@ -288,8 +290,9 @@ def _rollback_requested(draft: Draft, event: RollbackRequested) -> None:
 def _cancel_delivery_requested(draft: Draft, event: CancelDeliveryRequested) -> None:
     """Cancel a delayed delivery for all its receivers, unless it is due or was sent to one of them.
 
-    The first call of a delayed delivery follows a forced record, so a REGISTERED one was not sent.
-    The due time is checked too, because a failover of the journal can lose that record.
+    The first call of a delayed delivery is sent only after a forced record, so a branch that is
+    still REGISTERED was never sent. The due time is checked too, because a failover of the journal
+    can lose that record.
     """
     tx = draft.tx
     if tx.pruned:
@@ -335,10 +338,11 @@ def _idle(draft: Draft, event: Idle) -> None:
 
 
 def _recovered(draft: Draft, event: Recovered) -> None:
-    """Mark what the last coordinator may have done without a record of it.
+    """Account for the calls that the previous coordinator may have sent without recording them.
 
-    Calls before the decision are sent without a record each, except that of a pivot. So a Try may
-    have been sent, sent again or answered since the last record.
+    Before the decision, only the call of a pivot is preceded by a record. Any other Try may have
+    been sent, retried or answered since the last record. So each unanswered Try is assumed to be
+    running, and its Cancel has to wait for an answer or for the Try's timeout.
     """
     undecided = draft.tx.state is State.TRYING
     new_epoch = event.epoch != draft.tx.epoch
@@ -361,13 +365,17 @@ def _recovered(draft: Draft, event: Recovered) -> None:
         if (undecided or branch.in_flight) and branch.state is BranchState.TRYING:
             draft.update_branch(index, try_may_run_until=try_timeout_at)
     draft.update(epoch=event.epoch, recovered=draft.tx.recovered or lacks_answer)
-    # Within one epoch, the transaction has only left memory while it waited.
+    # If the epoch is unchanged, there was no restart. The transaction was only evicted from memory
+    # while it waited, which is not worth a timeline entry.
     if new_epoch and not draft.tx.settled:
         draft.log(EntryKind.RECOVERED, number=event.epoch)
 
 
 def _begin_doubt(draft: Draft) -> None:
-    """Wait for an inspection of the fences. One from before the loss is out of date."""
+    """Mark a transaction whose decision may be lost, so that it waits for an inspection.
+
+    The results of earlier inspections are discarded, because they predate the loss.
+    """
     if draft.tx.doubt is not Doubt.PAYLOADS_LOST:
         draft.update(doubt=Doubt.NOT_INSPECTED)
         for index in range(len(draft.branches)):
@@ -488,7 +496,7 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     Reported: reported,
     LocalCommitReported: local_commit_reported,
     Registered: _registered,
-    ServiceCallEnded: _call_ended,
+    ServiceCallEnded: _service_call_ended,
     CommitRequested: _commit_requested,
     RollbackRequested: _rollback_requested,
     CancelDeliveryRequested: _cancel_delivery_requested,
@@ -504,7 +512,8 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     SkipCommand: skip_command,
 }
 
-# Events with a caller. The caller gets an error if the state does not allow them.
+# The events that have a caller, which gets an error if the state does not allow the event. The
+# initiators' events come first, because they are also rejected while a transaction is in doubt.
 _OF_INITIATORS = (Registered, ServiceCallEnded, CommitRequested, RollbackRequested)
 _REQUESTS = (*_OF_INITIATORS, CancelDeliveryRequested, OperatorCommand)
 

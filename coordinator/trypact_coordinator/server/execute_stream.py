@@ -24,9 +24,10 @@ from trypact_coordinator.server import wire
 from trypact_coordinator.server.errors import EXECUTE_STREAM, status_bytes
 from trypact_coordinator.timers import TimerQueue
 
-# Reading pauses at so many replies that the initiator has not read, or requests without a reply.
-# The second limit equals that of unary calls, because requests that wait for a participant must not
-# block those that decide about other transactions.
+# Backpressure: the stream is no longer read if it has this many replies that the initiator has not
+# read, or this many requests without a reply. The second limit is as high as that for unary calls.
+# If it were low, requests that wait for a slow participant would block the commits and rollbacks of
+# other transactions behind them.
 UNSENT_REPLIES_MAX = 8192
 REQUESTS_MAX = 50_000
 # Approximate size of a reply and of each of its branches, without results and reasons.
@@ -38,7 +39,7 @@ Item = initiator_pb2.ExecuteStreamRequest.Item
 UnaryMethod = Callable[[Any, object], Awaitable[Message]]
 # An executed transaction, a serialized google.rpc.Status, or a reply without its id.
 Result = Transaction | bytes | initiator_pb2.ExecuteStreamResponse.Item
-# In the buffer of replies: sends `draining`.
+# A marker in the buffer of replies. It sets `draining` in the next response.
 _DRAINING = (0, b"")
 
 _TIMED_OUT: bytes = status_pb2.Status(
@@ -147,7 +148,8 @@ class ExecuteStream:
                     else:
                         item.MergeFrom(result)
                 yield response
-                # After the write, so that reading pauses while the initiator does not read.
+                # The yield returns only when gRPC has taken the message. Counting the replies after
+                # it makes `_read` pause while the initiator does not read.
                 self._unwritten -= len(replies)
                 self._written.set()
             await reading
@@ -169,7 +171,8 @@ class ExecuteStream:
                 batch: list[_ExecuteRequest] = []
                 for item in message.items:
                     while self._is_full():
-                        # The replies to the batch may be needed to continue.
+                        # The collected requests are submitted before the wait, because their
+                        # replies may be what frees the space.
                         self._submit(batch)
                         batch = []
                         await self._wait_for_write()
@@ -190,7 +193,7 @@ class ExecuteStream:
         self._pending.update(batch)
         self._starter.submit(batch)
         for request in batch:
-            # Most rejected requests have their reply now.
+            # The starter rejects most requests at once, and those need no timer.
             if request in self._pending:
                 self._set_timeout(request, request.timeout_ms)
 

@@ -42,7 +42,8 @@ from trypact_coordinator.transport.unary import call_unary
 # Above this number, the idle connection that was unused for longest is closed. Connections with
 # pending calls stay open; the participants' queues limit those.
 CONNECTIONS_MAX = 1024
-# Far above the size of a batch, so that a result above its limit gets an error of its own.
+# The limit for a received message. It is far above the size of a batch, so that an oversized result
+# is reported for its own call instead of breaking the stream.
 ANSWER_BYTES_MAX = 4 * 1024 * 1024
 # CallStream is tried again after this time, because the participant may have been updated.
 STREAM_RETRY_SECONDS = 60.0
@@ -51,8 +52,9 @@ CHANNEL_OPTIONS: Options = (
     # By default, gRPC servers disconnect clients that ping more often than every five minutes.
     *ping_options(interval_ms=330_000, timeout_ms=10_000),
 )
-# Instead of pings, a connection is probed with a health check if calls wait and nothing has arrived
-# for this time. So a silent connection is replaced within 4 s, before the default call timeout.
+# Pings are too rare to detect a dead connection in time. So a health check probes the connection if
+# calls are waiting and nothing has arrived for this long. A silent connection is then replaced
+# within 4 s, before the default call timeout.
 PROBE_INTERVAL_S = 1.0
 PROBE_TIMEOUT_S = 2.0
 # A replaced stream stays open for this time after its last timeout, for late answers.
@@ -176,7 +178,8 @@ class GrpcTransport:
         try:
             async with asyncio.timeout_at(times_out_at):
                 target = await self._resolver.target_of(endpoint)
-            # The connection for calls may be in back-off, and would then return its last error.
+            # This uses a new channel, because the channel for calls may be in its reconnect
+            # back-off, and would return its last error without trying.
             async with AsyncChannel(
                 self._quiet_connector, endpoint.address, target=target
             ) as channel:
@@ -313,7 +316,7 @@ class ParticipantConnection:
             stream.fail_pending(wire.CLOSED)
 
     async def _run_stream(self, stream: CallStream) -> None:
-        """Run a stream until it ends, then answer or repeat its pending calls."""
+        """Run a stream until it ends. Its pending calls then fail, or are resent as unary calls."""
         try:
             channel = await self._connect()
             opened = channel.open_stream(_CALL_STREAM, self._metadata, is_optional=True)
@@ -332,8 +335,10 @@ class ParticipantConnection:
         elif code is not grpc.StatusCode.INTERNAL or stream.has_received:
             stream.fail_pending(answer)
             return
-        # gRPC reports INTERNAL instead of UNIMPLEMENTED if it writes before it has read the status.
-        # Repeating the calls is harmless, and Unknown would delay a Try by its back-off.
+        # The participant does not serve the stream, or probably does not: gRPC reports INTERNAL
+        # instead of UNIMPLEMENTED if it writes before it has read the status. The calls are resent
+        # as unary calls at once. Duplicates are harmless, while the answer Unknown would delay each
+        # Try by its back-off.
         for call, done in stream.take_pending():
             self._send_unary(call, done)
 

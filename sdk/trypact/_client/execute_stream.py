@@ -1,8 +1,11 @@
 """The client side of ExecuteStream: batches of requests and replies on one stream.
 
-A unary call costs each side tens of microseconds, a request in a batch a few. A reply has the id of
-its request. If the stream breaks, all pending requests fail and are retried with the same xid.
-Requests that the coordinator does not read yet are bounded in size, and dropped on their timeout.
+A unary call costs each side tens of microseconds of CPU time, while a request in a batch costs only
+a few. Replies arrive in any order, and carry the id of their request. If the stream breaks, all
+pending requests fail, and `rpc.py` retries them with the same xid.
+
+While the coordinator does not read the stream, requests wait in a send buffer of limited size. A
+request whose timeout ends there is dropped without being sent.
 """
 
 import asyncio
@@ -46,7 +49,8 @@ _TIMEOUT_CHECK_INTERVAL_S = 0.01
 REQUEST_BYTES_MAX = BATCH_BYTES_MAX
 # The size of the send buffer above which new requests fail.
 UNSENT_BYTES_MAX = 64 * 1024 * 1024
-# Statuses of the stream that apply to each pending request too.
+# If the stream ends with one of these statuses, a unary call would have failed in the same way, so
+# each pending request gets that status.
 _STATUSES_FOR_EACH_REQUEST = (
     "UNAVAILABLE",
     "UNIMPLEMENTED",
@@ -62,7 +66,7 @@ class _PendingRequest(NamedTuple):
     future: "asyncio.Future[Reply]"
     # By the event loop's clock.
     deadline: float
-    # Of the send buffer.
+    # Identifies the request in the send buffer, so that it can be removed before it is sent.
     ticket: int
 
 
@@ -90,10 +94,11 @@ class ExecuteStream:
         self._ids = count(1)
         self._buffer: SendBuffer[tuple[int, bytes]] = SendBuffer()
         self._pending: dict[int, _PendingRequest] = {}
-        # One timer for all requests, because almost none reaches its deadline.
+        # All requests share one timer. A timer for each would be wasted, because almost no request
+        # reaches its deadline.
         self._timer: asyncio.TimerHandle | None = None
         self._failure = CLOSED_IN_FLIGHT
-        self._task = self._loop.create_task(self._run(open_stream()))
+        self._task = self._loop.create_task(self._read_replies(open_stream()))
         # A callback, because a task that is cancelled before its first step runs no `finally`.
         self._task.add_done_callback(self._end)
 
@@ -124,7 +129,7 @@ class ExecuteStream:
         self._task.cancel()
         await asyncio.wait([self._task])
 
-    async def _run(self, stream: Any) -> None:
+    async def _read_replies(self, stream: Any) -> None:
         writer = self._loop.create_task(self._write(stream))
         self._failure = ENDED
         try:
@@ -162,7 +167,7 @@ class ExecuteStream:
                     await stream.write(data)
             await stream.done_writing()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            pass  # the stream has ended; `_run` reads the reason
+            pass  # the stream has ended; `_read_replies` reads the reason
 
     def _resolve(self, id_: int, reply: Reply) -> None:
         request = self._pending.pop(id_, None)
@@ -208,7 +213,11 @@ def is_streamed(send: SendRequest) -> bool:
 
 
 def needs_forwarding(reply: Reply) -> bool:
-    """Return whether to repeat the request as a unary call, which a coordinator can forward."""
+    """Return whether to send the request again as a unary call.
+
+    The coordinator forwards a unary call to the coordinator that holds the transaction, but it
+    rejects such a request on a stream.
+    """
     return isinstance(reply, RpcFailure) and reply.code == HeldElsewhere.code
 
 

@@ -13,7 +13,10 @@ from trypact.v1 import initiator_pb2
 
 
 class Grant(NamedTuple):
-    """The coordinator's reply that all other Tries have succeeded, so that the function may run."""
+    """The coordinator's reply that all other Tries have succeeded, so that the function may run.
+
+    If `tx` is already decided, the reply grants nothing, and the function must not run.
+    """
 
     tx: Outcome
     # The id that the fence must have, as in `ExecuteResponse`.
@@ -23,16 +26,18 @@ class Grant(NamedTuple):
 
 
 class LocalResult(NamedTuple):
-    """The end of a local commit's Try in the initiator's process."""
+    """The result of running the `store` function, or of storing a refusal in its place."""
 
-    # As the fence with this id has committed it; None if it is unknown.
+    # The answer that the fence `fence_id` has committed; None if it is unknown.
     answer: Ok | Refused | None = None
     fence_id: str = ""
-    # Why this run has not committed. A concurrent repetition may have committed instead.
+    # Why the function has not committed here. A concurrent duplicate of the request may have
+    # committed instead, so `answer` can still be Ok.
     error: Exception | None = None
     # Whether the error is that of the function or its COMMIT, which the caller may want to catch.
     is_callers_error: bool = False
-    # Whether to retry the method that returned this; never for a `run` that started the function.
+    # Whether the method that returned this result may be called again. Never True after
+    # `try_function` has started the function.
     is_transient: bool = False
 
 
@@ -44,7 +49,7 @@ class LocalCommit(Protocol):
     value_type: Any
 
     def pivot(self, begin: initiator_pb2.Begin, branches: Sequence[Branch]) -> Branch:
-        """Choose the database, and return the pivot after all Tries.
+        """Choose the database, and return the pivot branch, which depends on all other Tries.
 
         Raises InvalidRequest, and OutcomeUnknown if that database is down or read-only.
         """
@@ -54,12 +59,12 @@ class LocalCommit(Protocol):
         """Return the fence's time. Unlike the other methods, it does not block."""
         ...
 
-    def run(self, grant: Grant, timeout_s: float) -> LocalResult:
+    def try_function(self, grant: Grant, timeout_s: float) -> LocalResult:
         """Run the function as the pivot's Try, unless the fence already has an answer."""
         ...
 
     def give_up(self, grant: Grant, failed: LocalResult) -> LocalResult:
-        """Store a refusal after a run without an answer, unless the fence has an answer by now."""
+        """Store a refusal after the function has failed, unless the fence has an answer by now."""
         ...
 
 

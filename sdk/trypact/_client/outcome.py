@@ -99,7 +99,8 @@ def branch_outcome_of(wire: transaction_pb2.BranchOutcome) -> BranchOutcome:
     )
 
 
-# The states of tcc and saga branches without an answer to Try, and of those not settled.
+# The states of a tcc or saga branch whose Try has no answer yet. `_UNSETTLED` adds the states in
+# which its Confirm or Cancel is still missing.
 _TRY_PENDING = (BranchState.REGISTERED, BranchState.TRYING)
 _UNSETTLED = (
     *_TRY_PENDING,
@@ -107,7 +108,7 @@ _UNSETTLED = (
     BranchState.CONFIRMING,
     BranchState.CANCELLING,
 )
-# The outcome has the others.
+# A message names at most this many branches. The `Outcome` object has all of them.
 _BRANCHES_NAMED_MAX = 3
 
 

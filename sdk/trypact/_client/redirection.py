@@ -27,11 +27,11 @@ class Redirection:
         """Return the replacement for a client's own `RpcClient`."""
         return RpcClient(ENDPOINT, request_timeout)
 
-    async def run(self, steps: RpcSteps[ResultT]) -> ResultT:
+    async def perform_requests(self, steps: RpcSteps[ResultT]) -> ResultT:
         """Perform the requests of a `Client`."""
         raise no_environment()
 
-    def run_blocking(self, steps: RpcSteps[ResultT]) -> ResultT:
+    def perform_blocking(self, steps: RpcSteps[ResultT]) -> ResultT:
         """Perform the requests of a `SyncClient`."""
         raise no_environment()
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from trypact._validation import require_no_secret, require_target
 
-# A client uses one connection for 1 to 2 times this time.
+# A client keeps a connection for a random time between this value and twice this value.
 LIFETIME_S = 300.0
 # The minimum interval between new connections to an address that accepts connections.
 RECONNECT_INTERVAL_S = 0.5
@@ -55,13 +55,13 @@ class Routes:
         return self._routes[0]
 
     def after(self, route: Route) -> Route:
-        """Return the route that follows another one, without changing that of new requests."""
+        """Return the route after `route`, for one retry. New requests keep their current route."""
         routes = self._routes
         position = routes.index(route) + 1 if route in routes else 0
         return routes[position % len(routes)]
 
     def leave(self, route: Route, now: float, *, reconnect: bool) -> None:
-        """Use the next address for new requests, unless they have already left the route.
+        """Send new requests to the next address, unless they have already stopped using `route`.
 
         Args:
             route: the route to leave.

@@ -1,7 +1,8 @@
 """The connection of a `SyncClient`, on which concurrent requests share an ExecuteStream.
 
-A lone request is a unary call, because it has no batch to join. So a process that sends one request
-at a time starts no thread. A stream and its threads end soon after its last request.
+A request that is the only one in flight is sent as a unary call, because it has no batch to join.
+So a process that sends one request at a time starts no thread. A stream and its threads end soon
+after its last request.
 
 The stream uses synchronous gRPC, and so depends on no event loop. `grpc.aio` would wake all loops
 of the process for each event, and does not support gevent.
@@ -34,7 +35,7 @@ from trypact.v1 import initiator_pb2
 
 # A stream ends if all its requests have their replies, and none was sent for this time.
 STREAM_IDLE_S = 1.0
-# The longest delay of a fork for the end of one stream.
+# How long a fork waits at most for the thread of an idle stream to end.
 FORK_WAIT_S = 1.0
 
 
@@ -53,7 +54,8 @@ class SyncConnection:
         self._lock = threading.Lock()
         self._streams: dict[Metadata, _Stream] = {}
         self._is_closed = False
-        # Counted by the client under its lock, so that it closes no connection that is in use.
+        # The client updates this count under its own lock, so that it never closes a connection
+        # that is in use.
         self.calls_in_flight = 0
 
     def close(self) -> None:
@@ -102,7 +104,11 @@ class SyncConnection:
 
 
 class _PendingRequest:
-    """A request whose thread waits for the lock `replied`, which costs less than a future."""
+    """A request whose thread waits for its reply.
+
+    The thread blocks on the lock `replied`, which the stream's thread releases. A lock costs less
+    than a future.
+    """
 
     def __init__(self) -> None:
         self.reply: Reply = execute_stream.TIMED_OUT
@@ -210,7 +216,10 @@ class _Stream(threading.Thread):
 
 @cache
 def _end_idle_streams_before_forks() -> None:
-    """Register a hook, because gRPC skips its own preparation for a fork while a stream is open."""
+    """Register a hook that ends idle streams before a fork.
+
+    gRPC skips its own preparation for a fork while a stream is open.
+    """
 
     def end_idle_streams() -> None:
         for thread in threading.enumerate():

@@ -69,10 +69,10 @@ def running_callbacks(*, is_async: bool) -> Iterator[None]:
         _callbacks.reset(token)
         callbacks.has_ended = True
         while callbacks.waiting:
-            _run(callbacks.waiting.pop(), is_async=is_async)
+            _invoke_callback(callbacks.waiting.pop(), is_async=is_async)
 
 
-def _run(callback: Callable[[], object], *, is_async: bool) -> None:
+def _invoke_callback(callback: Callable[[], object], *, is_async: bool) -> None:
     try:
         result = callback()
         if is_async and isawaitable(result):

@@ -49,8 +49,8 @@ _POOL_TIMEOUT = (
 
 
 @dataclass(slots=True, eq=False)
-class Session:
-    """A connection's socket."""
+class ServerSession:
+    """The socket of one connection to the database server."""
 
     descriptor: int
     # Distinguishes the socket from a later one with the same descriptor. None once it is shut down.
@@ -67,7 +67,7 @@ class Watch:
     deadline: float
     worker: Worker
     # None while the connection belongs to its pool.
-    session: Session | None = None
+    session: ServerSession | None = None
     # When the transaction got its connection.
     taken_at: float = math.inf
 
@@ -80,7 +80,7 @@ class DeadlineMonitor:
         self._log = OutageLog(logger)
         self._lock = threading.RLock()
         # By the driver's connection.
-        self._sessions: WeakKeyDictionary[object, Session] = WeakKeyDictionary()
+        self._sessions: WeakKeyDictionary[object, ServerSession] = WeakKeyDictionary()
         self._running: set[Watch] = set()
         self._watcher: threading.Thread | None = None
         self._warn_once = cache(logger.warning)
@@ -123,7 +123,7 @@ class DeadlineMonitor:
         with self._lock:
             self._running.discard(watch)
 
-    def take(self, watch: Watch, connection: _Connection) -> Session:
+    def take(self, watch: Watch, connection: _Connection) -> ServerSession:
         """Assign an idle DB-API connection to a local transaction.
 
         Raises the driver's errors, and TimeoutError if the deadline has passed.
@@ -160,7 +160,7 @@ class DeadlineMonitor:
         if self._drain_pool:
             self._drain_pool()
 
-    def _add_session(self, driver: object) -> Session:
+    def _add_session(self, driver: object) -> ServerSession:
         with self._lock:
             session = self._sessions[driver] = _new_session(driver)
         if pool := getattr(driver, "_pool", None):
@@ -184,12 +184,13 @@ class DeadlineMonitor:
         overdue = [self._session_of(each) for each in self._running if each.deadline <= now]
         if silent := [each for each in overdue if each and each.fingerprint]:
             self._log.warn("connections are replaced after a deadline", _CAUSES)
-            # The idle connections would each cost the same wait.
+            # All connections are replaced, because the idle ones probably lead to the same
+            # unresponsive server, and each would block a call until its deadline.
             self.replace_connections()
             for session in silent:
                 _shut_down(session)
 
-    def _session_of(self, watch: Watch) -> Session | None:
+    def _session_of(self, watch: Watch) -> ServerSession | None:
         """Return the session of a transaction, or else the session on which its pool waits."""
         if watch.session is not None:
             return watch.session
@@ -202,7 +203,11 @@ class DeadlineMonitor:
         return session
 
     def _end_tests_of_obsolete_connections(self) -> None:
-        """End a pool's test of a connection that would be closed even if it passed."""
+        """Interrupt a pool that is pinging an obsolete connection.
+
+        The ping may hang until the deadline, and the connection would be closed even if it
+        succeeded.
+        """
         if not any(each.is_obsolete and each.fingerprint for each in self._sessions.values()):
             return
         for watch in self._running:
@@ -227,14 +232,14 @@ def _query(connection: _Connection, statement: str) -> Result:
     return Result([tuple(row.values()) if isinstance(row, dict) else row for row in rows], 0)
 
 
-def _new_session(driver: object) -> Session:
-    session = Session(_descriptor_of(driver))
+def _new_session(driver: object) -> ServerSession:
+    session = ServerSession(_descriptor_of(driver))
     with suppress(OSError, ValueError), _duplicate(session.descriptor) as duplicate:
         session.fingerprint = _fingerprint(duplicate)
     return session
 
 
-def _shut_down(session: Session) -> None:
+def _shut_down(session: ServerSession) -> None:
     """Wake the thread or task that waits for a session's socket."""
     fingerprint, session.fingerprint = session.fingerprint, None
     with suppress(OSError, ValueError), _duplicate(session.descriptor) as duplicate:

@@ -67,7 +67,8 @@ class _Run:
     abandoned: RunningSessions | None = None
 
 
-# A task that a handler starts inherits both, and may outlive the handler.
+# A task that a handler starts inherits these variables, and may outlive the handler. `_Run` is
+# mutable so that such a task can see that the handler has ended.
 _running: ContextVar[_Run | None] = ContextVar("trypact_handler_run", default=None)
 others_allowed = ContextVar("trypact_others_allowed", default=False)
 is_users_thread = ContextVar("trypact_is_users_thread", default=False)

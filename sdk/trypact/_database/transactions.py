@@ -41,7 +41,7 @@ def run_queries(connection: Any, plan: QueryPlan[ResultT]) -> ResultT:
         alchemy = connection
         if is_autocommit(alchemy):
             raise InvalidRequest(BEGIN_FIRST)
-        return _run(plan(alchemy.dialect.name), lambda query: _execute(alchemy, query))
+        return _execute_all(plan(alchemy.dialect.name), lambda query: _execute(alchemy, query))
     if django.is_django_connection(connection):
         if not connection.in_atomic_block:
             raise InvalidRequest(BEGIN_FIRST)
@@ -74,7 +74,7 @@ async def run_queries_async(connection: Any, plan: QueryPlan[ResultT]) -> Result
         return cast("ResultT", done.value)
 
 
-def _run(queries: Queries[ResultT], execute: Callable[[Query], Result]) -> ResultT:
+def _execute_all(queries: Queries[ResultT], execute: Callable[[Query], Result]) -> ResultT:
     try:
         query = next(queries)
         while True:
@@ -112,7 +112,7 @@ def _run_on_cursor(
             cursor.execute(*_bind(query, dialect))
             return result_of(cursor)
 
-    return _run(plan(dialect.name), execute)
+    return _execute_all(plan(dialect.name), execute)
 
 
 def _bind(query: Query, dialect: Dialect) -> tuple[str, Parameters]:

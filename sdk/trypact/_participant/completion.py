@@ -290,11 +290,11 @@ class _Pending(NamedTuple):
             )
         call = blocking_handler("the completer", effect, 0, is_async=fence.is_async)
 
-        def run(connection: HandleT) -> object:
+        def invoke_effect(connection: HandleT) -> object:
             with handling("completion", *self):
                 return call(connection)
 
-        return run
+        return invoke_effect
 
     def reported(self, outcome: Ok | Refused, reply: ReportResult) -> CompletionResult:
         tried = self.operation is Operation.TRY and isinstance(outcome, Ok)

@@ -1,7 +1,9 @@
 """Runs the function of `execute(store=...)` as the Try of a pivot; see `_client/execution.py`.
 
-The Try has two handlers. The initiator runs its function, and a call of the coordinator runs a
-handler that refuses. Both claim the same fence row, so the first to commit answers for both.
+This Try has two competing handlers. In the initiator's process, `StoreFunction` runs the user's
+function. If the coordinator calls the Try instead, because the initiator has not reported in time,
+`_refuse` runs. Both claim the same fence row, so whichever commits first determines the answer, and
+the other reads that answer from the row.
 """
 
 import inspect
@@ -38,8 +40,10 @@ from trypact.payload import decode, encode
 from trypact.payload._encoding import require_decodable
 from trypact.v1 import initiator_pb2
 
-# The function starts only within this time of the request that found its transaction undecided.
-# Cleanup keeps a row for five minutes or longer, so a frozen process cannot outlast its refusal.
+# The function may start only within this time after the client has requested its `Grant`. Without a
+# limit, a process that was frozen could wake up after the coordinator's call has stored a refusal
+# and cleanup has deleted that row, and then commit rows for a cancelled transaction. Cleanup keeps
+# a row for at least five minutes, which is well above this limit.
 GRANT_LIFETIME_US = 60 * 1_000_000
 # The shortest wait for a lock, which applies even if the request has no time left.
 _LOCK_WAIT_S_MIN = 2.0
@@ -56,7 +60,10 @@ def _not_committed(why: str) -> Refuse:
 
 
 def _refuse(call: object, connection: object) -> NoReturn:
-    """Answer a call that has found no row. The stored refusal excludes any later commit."""
+    """Refuse the coordinator's call, which has reached the fence before the initiator's function.
+
+    The fence stores the refusal, so the function can no longer commit.
+    """
     raise _not_committed("the initiator has not stored its rows in time")
 
 
@@ -143,7 +150,11 @@ class StoreFunction:
     # ------------------------------------------------------------ before the Tries
 
     def pivot(self, begin: initiator_pb2.Begin, branches: Sequence[Branch]) -> Branch:
-        """Return the pivot. Its payload names the database, so that no call can choose another."""
+        """Return the pivot branch.
+
+        Its payload is the name of the chosen database, so that the coordinator's call reaches the
+        same fence as the function.
+        """
         for branch in branches:
             _check_branch(branch)
         self._begin = begin
@@ -151,7 +162,8 @@ class StoreFunction:
         _require_no_atomic(self._runner.databases.fence(self._database))
         self._require_writable()
         tried = [branch for branch in branches if not branch.is_delivery]
-        # Only the last steps are named, because the number of their shared results is limited.
+        # The pivot must follow all Tries, but lists only those that no other branch follows. The
+        # rest are implied, and listing them could exceed the limit on shared results.
         earlier = {each for branch in tried for each in branch.after}
         last = [branch.id for branch in tried if branch.id not in earlier]
         action = self._runner.actions.local_commit
@@ -161,7 +173,7 @@ class StoreFunction:
         databases = self._runner.databases
         if not databases.are_named:
             return ""
-        call = self._call(self._begin.xid)
+        call = self._incoming_call(self._begin.xid)
         try:
             return databases.choose(BoundHandler(None, None).argument(call)).name
         except (Refuse, TypeError, AttributeError) as error:
@@ -172,10 +184,15 @@ class StoreFunction:
             ) from error
 
     def _require_writable(self) -> None:
-        """Start no Try during an outage, because only a write to the fence releases its goods."""
+        """Raise OutcomeUnknown before any Try is sent if the local database rejects writes.
+
+        Only a row in this fence, either a commit or a refusal, can decide the transaction. During
+        an outage, the Tries would therefore hold their reservations until the database is back.
+        """
         databases = self._runner.databases
         with self._context():
-            # The first connection may have broken while it was idle, or lead to a former primary.
+            # The check is made twice, because the first pooled connection may have broken while it
+            # was idle, or may still lead to a former primary.
             with suppress(FenceUnavailable):
                 databases.require_writable(self._database)
                 return
@@ -186,7 +203,7 @@ class StoreFunction:
                 why = f"this request was not sent, because your database is unavailable: {error}"
                 raise OutcomeUnknown(self._begin.xid, why) from error
 
-    def _call(self, xid: str) -> IncomingCall:
+    def _incoming_call(self, xid: str) -> IncomingCall:
         return IncomingCall(
             xid,
             LOCAL_COMMIT,
@@ -205,7 +222,7 @@ class StoreFunction:
 
     # ------------------------------------------------------------ the Try
 
-    def run(self, grant: Grant, timeout_s: float) -> LocalResult:
+    def try_function(self, grant: Grant, timeout_s: float) -> LocalResult:
         """Run the function, unless the fence already has an answer.
 
         No error is retried once the function has started, because a rollback does not undo its
@@ -213,16 +230,18 @@ class StoreFunction:
         """
         has_started = False
 
-        def invoke(jobs: object, handle: object) -> list[object]:
+        def invoke_function(jobs: object, handle: object) -> list[object]:
             return [decode_result(self._encode(self._function(grant.tx, handle)))]
 
-        def handler(claims: Sequence[Claim], handle: object) -> list[HandlerResult]:
+        def note_start_and_invoke(claims: Sequence[Claim], handle: object) -> list[HandlerResult]:
             nonlocal has_started
             has_started = True
-            return self._runner.decode_and_invoke(invoke, claims, handle)
+            return self._runner.decode_and_invoke(invoke_function, claims, handle)
 
         try:
-            return self._try(grant, timeout_s, Work(handler, may_retry=lambda: not has_started))
+            return self._pass_to_fence(
+                grant, timeout_s, Work(note_start_and_invoke, may_retry=lambda: not has_started)
+            )
         except (TryTooLate, FenceUnavailable) as error:
             if not has_started:
                 return LocalResult(error=error, is_transient=True)
@@ -231,19 +250,24 @@ class StoreFunction:
             return LocalResult(error=error, is_callers_error=True)
 
     def give_up(self, grant: Grant, failed: LocalResult) -> LocalResult:
-        """Store a refusal. If only the reply to a COMMIT was lost, this finds its result."""
-        # Other initiators receive this text, so it lacks the exception's message.
+        """Store a refusal, so that the transaction is cancelled.
+
+        If the function has in fact committed, and only the reply to its COMMIT was lost, the fence
+        returns the stored result instead.
+        """
+        # Any initiator that reads the transaction sees this reason, so it omits the exception's
+        # message, which may contain private data.
         refusal = _not_committed(f"{_SUBJECT} has failed with {type(failed.error).__name__}")
         try:
-            stored = self._try(grant, 0, Work(lambda claims, handle: [refusal]))
+            stored = self._pass_to_fence(grant, 0, Work(lambda claims, handle: [refusal]))
         except Exception as error:
             # If no retry succeeds, the coordinator's call stores the refusal.
             return failed._replace(is_transient=isinstance(error, TryTooLate | FenceUnavailable))
         return failed._replace(answer=stored.answer, fence_id=stored.fence_id, is_transient=False)
 
-    def _try(self, grant: Grant, timeout_s: float, work: Work[Any]) -> LocalResult:
+    def _pass_to_fence(self, grant: Grant, timeout_s: float, work: Work[Any]) -> LocalResult:
         """Return the fence's answer. Raises TryTooLate, and the errors of `Fence.apply_once`."""
-        call = self._call(grant.tx.xid)._replace(
+        call = self._incoming_call(grant.tx.xid)._replace(
             payload=encode(self._database),
             not_after_us=grant.requested_at_us + GRANT_LIFETIME_US,
             timeout_ms=round(max(timeout_s, _LOCK_WAIT_S_MIN) * 1_000),
@@ -285,7 +309,8 @@ class StoreFunction:
             )
         try:
             encoded = encode_checked(result, _SUBJECT, is_try=True, is_saga=True, needs_json=True)
-            # Before the commit, because the caller of a paid order must not get this error.
+            # The result is decoded once before the commit. If it did not match its annotation only
+            # afterwards, the caller would get an error for a transaction that is confirmed.
             decode(encoded, self.value_type)
         except PayloadError as error:
             part = f"the field {error.field} of the result" if error.field else "the result"

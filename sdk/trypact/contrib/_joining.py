@@ -135,7 +135,7 @@ def bind_incoming(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _bind_async(method: Any) -> Any:
-    async def run(*arguments: Any) -> Any:
+    async def serve_in_transaction(*arguments: Any) -> Any:
         context = arguments[-1]
         try:
             with _incoming_call(context) as transaction:
@@ -146,11 +146,11 @@ def _bind_async(method: Any) -> Any:
         except TrypactError as error:
             return await context.abort(*status_of(error))
 
-    return run
+    return serve_in_transaction
 
 
 def _bind_sync(method: Any) -> Any:
-    def run(*arguments: Any) -> Any:
+    def serve_in_transaction(*arguments: Any) -> Any:
         context = arguments[-1]
         try:
             with _incoming_call(context) as transaction:
@@ -165,7 +165,7 @@ def _bind_sync(method: Any) -> Any:
         except TrypactError as error:
             return context.abort(*status_of(error))
 
-    return run
+    return serve_in_transaction
 
 
 @contextmanager

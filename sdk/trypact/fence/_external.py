@@ -43,8 +43,8 @@ class EffectState(StrEnum):
     NOTHING = "nothing"
     # First attempt of a Confirm or Cancel: the Try has completed.
     DONE = "done"
-    # An earlier attempt of this operation may have had an effect, or the Try that is to be
-    # cancelled.
+    # The effect may or may not exist: an earlier attempt of this operation has stored no result, or
+    # a Cancel follows a Try that has stored none.
     UNKNOWN = "unknown"
 
 
@@ -118,8 +118,9 @@ class ExternalFence(Fence[Effect]):
             return [Pending() if result is PENDING else result]
         is_cancel = call.operation is Operation.CANCEL
         if call.is_repeatable or (is_cancel and effect.state is EffectState.UNKNOWN):
-            # The row stays pending, since REFUSED would be final, and TRIED would mean that the
-            # Try has completed.
+            # The refusal is not stored, and the row stays pending. No other status fits: REFUSED
+            # would forbid the retry of a repeatable Try, and returning a Cancel's row to TRIED
+            # would claim that its Try has completed.
             return [Refused(result.reason, result.failed)]
         return [self._store_result(call, result, effect)]
 
@@ -142,7 +143,11 @@ class ExternalFence(Fence[Effect]):
         return self._fence.skip(call)
 
     def _commit_intent(self, call: IncomingCall) -> tuple[Transition, Claim | None]:
-        """Return the stored transition, and the claim if this transaction has made it pending."""
+        """Mark the operation as pending in a local transaction, before its handler runs.
+
+        Returns the committed transition and the claim. The claim is None if this transaction has
+        stored no intent, because the row was already pending or has an answer.
+        """
         new: list[Claim] = []
 
         def intend(claims: Sequence[Claim], handle: object) -> list[HandlerResult]:
@@ -172,7 +177,9 @@ class ExternalFence(Fence[Effect]):
             # A concurrent attempt has completed it, or the branch has been cancelled or skipped.
             (stored, _), _ = self._retry_aborted(partial(self._commit_intent, call))
             if is_first and isinstance(error, AlreadyCompleted) and isinstance(stored, Refused):
-                # A completer has declined the Try. No Cancel would follow a first call's refusal.
+                # A completer has declined the Try in the meantime, so a Cancel is due. The
+                # coordinator sends no Cancel if a Try's first call is refused, so the answer is
+                # PENDING, and the refusal follows later.
                 return Pending()
             if isinstance(result, bytes) and isinstance(stored, Refused):
                 message = "%s of branch %s of %s had an effect that may not be undone: %s"

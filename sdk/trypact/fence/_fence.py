@@ -65,7 +65,8 @@ logger = logging.getLogger("trypact.fence")
 # Attempts at a local transaction that the database aborts because of a concurrent one.
 ATTEMPTS_MAX = 5
 RETRY_SPREAD_S = 0.02
-# The bounds for the wait of a test call with `slow_commit`, which are the same in the SQL routines.
+# A conformance test can set `slow_commit` to make the fence pause before its commit. These are the
+# bounds of that pause; the SQL routines use the same values.
 SLOW_COMMIT_MS_MIN = 150
 SLOW_COMMIT_MS_MAX = 2_000
 # The name of a completer's effect in error messages.
@@ -93,8 +94,9 @@ class _DiscardedRun(Exception):
     ) -> list[HandlerResult]:
         """Run the handler for only the accepted calls, and return a result for every call.
 
-        The accepted calls may have caused the refusals, which are therefore valid only if all these
-        calls succeed again. Otherwise it raises a HandlerAnswer, so that the batch fails.
+        A refusal of the first run may depend on the accepted calls, for example because they took
+        the last stock. So the refusals are valid only if all accepted calls succeed again. If one
+        does not, this raises its HandlerAnswer, and the batch fails.
         """
         if claims != self._claims:
             raise RetryLater(reason="a branch has changed or expired since the first run")
@@ -197,12 +199,15 @@ class Fence(Generic[HandleT]):
                     answered[key] = transition
                 else:
                     new[key] = claim
-            # These rows are final before the handler runs, in case it commits through its driver.
+            # The rows of the answered calls are corrected before the handler runs. The claim may
+            # have written a provisional status, which a handler that commits through its driver
+            # would otherwise make permanent.
             transaction.store({key: transition.row for key, transition in answered.items()}, now)
             if new:
                 handler = partial(work.handler, list(new.values()))
                 results = transaction.guard_handler(handler, work.subject or subject_of(calls[0]))
-                # After the guard's checks, because a hidden database error invalidates a refusal.
+                # Refusals are examined only after the guard's checks have passed, because a refusal
+                # is invalid if the handler has hidden a database error.
                 if may_discard and any(isinstance(result, HandlerAnswer) for result in results):
                     raise _DiscardedRun(list(new.values()), results)
                 for (key, claim), result in zip(new.items(), results, strict=True):
@@ -216,19 +221,22 @@ class Fence(Generic[HandleT]):
     def _apply_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
         has_run = False
 
-        def handler(claims: Sequence[Claim], handle: HandleT) -> Sequence[HandlerResult]:
+        def note_start_and_invoke(
+            claims: Sequence[Claim], handle: HandleT
+        ) -> Sequence[HandlerResult]:
             nonlocal has_run
             has_run = True
             return work.handler(claims, handle)
 
         try:
-            transitions = self._commit_batch(calls, work._replace(handler=handler))
+            transitions = self._commit_batch(calls, work._replace(handler=note_start_and_invoke))
         except Exception as error:
             is_down = self.store.classify_error(error) is ErrorClass.UNAVAILABLE
             if (is_down or isinstance(error, FenceUnavailable)) and not (
                 has_run or is_lock_wait(error)
             ):
-                # No call has caused this outage, and each one alone would wait for it again.
+                # The database failed before any handler ran, so no call of the batch is to blame.
+                # Running the calls individually would only make each wait for the same outage.
                 return [FenceUnavailable(driver_message(error))] * len(calls)
             return self.fail_batch(calls, work, error)
         return [transition.result for transition in transitions]
@@ -356,9 +364,11 @@ class Fence(Generic[HandleT]):
     ) -> Ok | Refused:
         """Run an effect and complete a PENDING operation, in a new local transaction.
 
-        The effect returns the encoded result, or raises Refuse. Its writes commit with a refusal
-        only if no Cancel follows, and any other exception rolls them back. `undo` runs after such
-        a refusal. Like a handler, both run again if the database aborts the transaction.
+        The effect returns the encoded result, or raises Refuse. If it refuses a Try that a Cancel
+        will undo, its writes are rolled back. If no Cancel follows, the effect has to undo the
+        operation itself: its writes commit with the refusal, and `undo` runs too. Any other
+        exception rolls everything back. Like a handler, both functions run again if the database
+        aborts the transaction.
 
         Raises CompletionTooEarly, a subclass of NotPending, FenceUnavailable, and the errors of
         `effect`. Raises ParticipantError if a refused Try would keep its writes, because it gets no
@@ -382,13 +392,19 @@ class Fence(Generic[HandleT]):
         undo: Callable[[HandleT], object] | None,
         needs_no_cancel: bool = False,
     ) -> Ok | Refused:
-        """Run one local transaction. With `needs_no_cancel`, the operation has had no effect."""
+        """Claim a pending row, run the effect, and commit the completion: one local transaction.
+
+        `needs_no_cancel` states that a refused Try has had no effect, so that its refusal is final
+        at once instead of waiting for a Cancel.
+        """
         with running_callbacks(is_async=self.is_async), self.store.begin() as transaction:
             # The fence's row is locked first, as for a call; another order could deadlock.
             try:
                 row = self._claim_pending(transaction, key, operation)
             except (CompletionTooEarly, NotPending):
-                # On Galera this fails, and is retried, if the node has read an outdated row.
+                # The row is not pending, but a Galera node may have read an outdated version. The
+                # commit then fails with a conflict, and the attempt is retried instead of raising a
+                # wrong error.
                 transaction.commit()
                 raise
             # Either the Cancel or the effect undoes a refused operation, and never both.
@@ -418,7 +434,8 @@ class Fence(Generic[HandleT]):
                 f"{XID_BYTES_MAX} and {BRANCH_ID_BYTES_MAX} visible ASCII characters, got "
                 f"{key!r:.250}"
             )
-        # Without an action the claim ends no Try, and `store` removes a row that it has inserted.
+        # Only the lock is needed here. The empty action matches no stored row, so the claim changes
+        # no status, and `store` deletes the row again if the claim has inserted one.
         ((_, row),) = transaction.claim([IncomingCall(*key, "", Kind.TCC, operation)], self.now())
         transaction.store({key: row}, self.now())
         return rules.require_pending(key, row, operation)
@@ -461,7 +478,7 @@ class Fence(Generic[HandleT]):
         return self._retry_aborted(attempt)
 
     def identity(self) -> str:
-        """Return the fence's id, 32 hex digits that the first call of this method has drawn.
+        """Return the fence's id: 32 random hex digits, which are stored on first use.
 
         Raises FenceUnavailable.
         """
@@ -495,7 +512,7 @@ def _run_keeping_writes(
     """Return an effect's result or its refusal. Raises a refusal whose writes cannot be kept."""
     raised: list[Refuse] = []
 
-    def run(handle: HandleT) -> bytes | Refuse:
+    def catch_refusal(handle: HandleT) -> bytes | Refuse:
         try:
             return effect(handle)
         except Refuse as refusal:
@@ -503,7 +520,7 @@ def _run_keeping_writes(
             return refusal
 
     try:
-        return transaction.guard_handler(run, COMPLETER)
+        return transaction.guard_handler(catch_refusal, COMPLETER)
     except ParticipantError:
         if raised and follows_database_error(raised[0]):
             raise raised[0] from None

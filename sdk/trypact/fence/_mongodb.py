@@ -454,7 +454,7 @@ class _Transaction(Generic[SessionT]):
     def _claim(self, call: IncomingCall, now_us: int) -> Row | None:
         key = rules.key_of(call)
         new = rules.new_row(call)
-        inserted = rules.complete_row(key, new, now_us, call.not_after_us)._asdict()
+        inserted = rules.to_fence_row(key, new, now_us, call.not_after_us)._asdict()
         change = {"$setOnInsert": inserted, "$inc": {"claims": 1}}
         claim = partial(self._rows.find_one_and_update, upsert=True, session=self._session)
         found = _wait(claim({"_id": _id_of(key)}, change))

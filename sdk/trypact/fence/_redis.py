@@ -697,7 +697,7 @@ class _Transaction:
             pipeline.rows[key] = _decode(pipeline.get(name))
         if stored := pipeline.rows[key]:
             return _row_of(stored)
-        pipeline.rows[key] = rules.complete_row(key, rules.new_row(call), now_us, call.not_after_us)
+        pipeline.rows[key] = rules.to_fence_row(key, rules.new_row(call), now_us, call.not_after_us)
         return None
 
     def _raise_interruption(self) -> None:

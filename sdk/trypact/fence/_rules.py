@@ -84,13 +84,16 @@ class Row(NamedTuple):
     refusal: Refused | None = None
     # TRY_PENDING: the refusal with which a completer has declined the Try. Its Cancel is due.
     declined: Refused | None = None
-    # TRY_PENDING: no Cancel will follow, so a completer that declines the Try must undo it.
+    # TRY_PENDING: no Cancel will follow, so a completer that declines the Try must undo its writes
+    # itself.
     no_cancel: bool = False
     # TRIED: a completer has refused the Confirm or Cancel, whose handler therefore runs again.
     runs_again: bool = False
-    # TRIED: the record of what the Try has done, if its handler keeps one.
+    # TRIED: what the Try has changed, so that its Confirm or Cancel can apply to exactly that.
+    # Empty if the handler records nothing.
     effect: str = ""
-    # Any status of `DONE_STATUS`: a skip has closed the row, which had this status or was MISSING.
+    # Set if an operator's skip has closed the row: the status before the skip, or MISSING. The
+    # row's own status is then one of `DONE_STATUS`.
     skipped_from: str = ""
 
 
@@ -123,7 +126,8 @@ class Rerun(Enum):
 
 RUN_INDIVIDUALLY: Final = Rerun.INDIVIDUALLY
 
-# A handler's result for one call. Only bytes and PENDING may have writes.
+# A handler's result for one call. Only a call that returns bytes or PENDING may leave writes in the
+# local transaction.
 HandlerResult = bytes | PendingType | Exception | Rerun
 CallResult = Answer | Exception | Rerun
 
@@ -259,7 +263,7 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
     return row
 
 
-def complete_row(key: Key, row: Row, now_us: int, not_after_us: int = 0) -> FenceRow:
+def to_fence_row(key: Key, row: Row, now_us: int, not_after_us: int = 0) -> FenceRow:
     """Return all columns of a row that is written now."""
     xid, branch_id = key
     return FenceRow(xid, branch_id, *encode_row(row), now_us, now_us, not_after_us)
@@ -392,7 +396,8 @@ def _refused_row(row: Row, refusal: Refused) -> Row:
 
 # ---------------------------------------------------------------- skips
 
-# With these, the row already keeps the operation's handler from ever running.
+# If a call would get one of these resolutions, its handler can never run, so a skip has nothing to
+# change.
 _NEEDS_NO_SKIP = (Resolution.DONE, Resolution.ALREADY_CANCELLED, Resolution.ALREADY_CONFIRMED)
 
 

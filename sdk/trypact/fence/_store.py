@@ -32,7 +32,8 @@ class LoneStatement(NamedTuple):
     values: Mapping[str, object]
     # The reason of the refusal if it changes no row; "" if only the handler can find the reason.
     refusal: str
-    # The record that a Try stores, or that the row of a Confirm or Cancel must have; "" for none.
+    # The `Row.effect` that a Try stores. For a Confirm or Cancel, the effect that the stored row
+    # must have. "" for none.
     effect: str = ""
 
 
@@ -56,11 +57,14 @@ class LocalTransaction(Protocol[HandleT_co]):
 
     @property
     def has_written(self) -> bool:
-        """Whether a handler has sent a write. That of a stored function is not recognised."""
+        """Whether a handler has sent a statement that writes.
+
+        A write inside a stored function that a SELECT calls is not recognised.
+        """
         ...
 
     def store(self, rows: Mapping[Key, Row | None], now_us: int) -> None:
-        """Give claimed rows their final values; None leaves no row."""
+        """Write the final values of claimed rows. None means that the branch must have no row."""
         ...
 
     def commit(self) -> None:
@@ -83,14 +87,16 @@ class Work(NamedTuple, Generic[HandleT]):
     handler: ClaimHandler[HandleT]
     # Names the handler in error messages, instead of its action and operation.
     subject: str = ""
-    # False for statements and counters. They receive the `SqlTransaction` instead of its
-    # connection, need no guard, and must not pause between two statements.
+    # False for statements and counters, whose SQL the library sends itself. They receive the
+    # `SqlTransaction` instead of its connection, need no guard, and get a short idle timeout,
+    # because they never pause between two statements.
     runs_user_code: bool = True
-    # A batch has no retries and short waits for locks, because the next batch waits for it.
+    # A batch is not retried and waits only briefly for locks, because it delays the next batch.
     is_batch: bool = False
     # How long a batch may wait for a lock, if that exceeds the store's short wait.
     batch_lock_wait_ms: int = 0
-    # Receives a call whose wait for a lock has failed; without its xid if it stands for a batch.
+    # Called when a wait for a lock has failed, for logs and metrics. For a batch of several calls,
+    # it receives the first call with an empty xid.
     on_lock_wait: Callable[[IncomingCall], None] = lambda call: None
     # Whether the fence may retry a single call that the database has aborted, as in a deadlock.
     may_retry: Callable[[], bool] = lambda: True
@@ -134,8 +140,9 @@ class RowStore(Protocol[HandleT]):
     def find_rows(self, query: InspectQuery) -> FoundRows:
         """Read the committed rows of a query on the primary, at a bounded cost and without locks.
 
-        The coordinator repeats the operations of a missing row that is younger than the cutoff of
-        cleanup. So the cutoff is read no earlier than the rows.
+        The cutoff of cleanup must be read after the rows, or in the same snapshot. The coordinator
+        regards a missing row that is younger than the cutoff as lost, and replays its operations.
+        With an outdated cutoff, it would replay a branch whose row cleanup has just deleted.
         """
         ...
 

@@ -212,7 +212,7 @@ class Environment(Client):
         self._cleanup.enter_context(folded_log())
         self._bridge = bridge = self._new_bridge()
         self._started_at_us = clock.now_us()
-        self._clients = EnvironmentRedirection(bridge, self._run)
+        self._clients = EnvironmentRedirection(bridge, self._perform_requests)
         self._own_rpc_client = self._clients.rpc_client(self._rpc_client.request_timeout)
         for participant in self._participants.values():
             self._add_host(participant.runner, partial(_latest_context, participant))
@@ -579,10 +579,10 @@ class Environment(Client):
     def _redirection(self) -> None:
         """Return None, because an environment always calls its own coordinator."""
 
-    async def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
+    async def _perform_requests(self, steps: RpcSteps[ResultT]) -> ResultT:
         self._require_open()
         self._add_joining()
-        return await self._bridge.run_in_virtual_time(super()._run(steps))
+        return await self._bridge.run_in_virtual_time(super()._perform_requests(steps))
 
     async def _send(self, send: SendRequest) -> Any:
         await self._register_changes()

@@ -55,7 +55,7 @@ class EnvironmentRedirection(Redirection):
         """Return a client on virtual time, without random jitter."""
         return RpcClient(ENDPOINT, request_timeout, self._bridge.loop.time, lambda: 0.5)
 
-    async def run(self, steps: RpcSteps[ResultT]) -> ResultT:
+    async def perform_requests(self, steps: RpcSteps[ResultT]) -> ResultT:
         """Perform the requests of a `Client`."""
         if asyncio.get_running_loop() is self._calls.loop:
             return await self._run_until_closed(steps)
@@ -68,7 +68,7 @@ class EnvironmentRedirection(Redirection):
         finally:
             result.cancel()
 
-    def run_blocking(self, steps: RpcSteps[ResultT]) -> ResultT:
+    def perform_blocking(self, steps: RpcSteps[ResultT]) -> ResultT:
         """Perform the requests of a `SyncClient`."""
         started = threading.Event()
         result = self._submit(steps, started)

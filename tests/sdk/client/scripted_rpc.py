@@ -47,7 +47,7 @@ class Script:
     def execute(self, request_timeout: float, *arguments: Any) -> Outcome:
         """Run `execute` with its begin, branches, wait_until, xid and key."""
         io = Io.blocking(self.rpc_client(request_timeout), self.run)
-        return result_of(Execution(io, None, *arguments).run())
+        return result_of(Execution(io, None, *arguments).await_outcome())
 
     def _next(self) -> Message | RpcFailure:
         reply = self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]

@@ -438,7 +438,7 @@ async def test_scheduler_returns_calls_that_wait_too_long(
     )
 
     assert all(isinstance(answer, RetryLater) for answer in answers)
-    assert [isinstance(answer, scheduler_module.Overloaded) for answer in answers] == [
+    assert [isinstance(answer, scheduler_module.NoFreeWorker) for answer in answers] == [
         False,
         True,
         True,

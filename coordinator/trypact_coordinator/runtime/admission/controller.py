@@ -21,18 +21,23 @@ log = structlog.get_logger(__name__)
 LOG_INTERVAL_S = 60.0
 # Clients add their own back-off with jitter.
 RETRY_AFTER_MS = 100
-# An overload has ended after this time without a rejection. The time must outlast a pass through a
-# full queue on a shared core, or each pass would admit another full queue.
+# An overload counts as ended after this time without a rejection. It must be longer than a full
+# queue of records takes to drain on a shared core. Otherwise every drained queue would end the
+# overload, and another full queue would be admitted.
 CALM_SECONDS = 5.0
 # The CPU counts as saturated for this time after it has fallen behind the journal.
 SATURATED_SECONDS = 2.0
-# The queued work of an action. It keeps the participant busy until rejected clients retry.
+# The longest expected wait of a new Try in its action's queue. This much queued work keeps the
+# participant busy until the rejected clients retry.
 WAIT_MS_MAX = 1_000
-# For a further Try at the same participant, whose earlier work would be lost by a rejection.
+# The same limit for a transaction that already has a branch at this participant. It is higher,
+# because a rejection would waste the work that the participant has already done.
 FURTHER_WAIT_MS_MAX = 3_000
-# The sweeper resumes one page for each pass through the queue of records. With a full queue, that
-# is less than new transactions add, so retries, deadlines and delays would be later and later.
-# Admission therefore pauses until the sweeper has caught up, but for at most this many pages.
+# The sweeper loads due transactions from the journal one page at a time, and each page has to pass
+# through the queue of records. While that queue is full, new transactions arrive faster than the
+# sweeper resumes old ones, so retries, deadlines and delayed messages would fall further and
+# further behind. Admission therefore pauses until the sweeper has caught up, but for at most this
+# many pages.
 SWEEPER_PRIORITY_PAGES = 32
 
 
@@ -80,7 +85,12 @@ class AdmissionController:
         return self._rejection(reason, RETRY_AFTER_MS)
 
     def _has_too_many_records(self) -> bool:
-        """Allow a burst several batches, but only one while the CPU stays overloaded."""
+        """Return whether new transactions must be rejected, given at least one batch in flight.
+
+        A short burst may queue several batches, up to `records_in_flight_max`. After a rejection,
+        and while the CPU stays saturated, one batch is the limit, because a longer queue would add
+        latency without adding throughput.
+        """
         load, now = self._load, self._elapsed()
         is_saturated = now < load.lacked_cpu_at + SATURATED_SECONDS
         continues = is_saturated and now < self._rejected_at + CALM_SECONDS
@@ -92,8 +102,12 @@ class AdmissionController:
     def check_participants(
         self, spec: Spec, branches: tuple[BranchSpec, ...], tx: Transaction | None = None
     ) -> None:
-        """Raise Overloaded if a Try would wait too long: of a new transaction, or added to `tx`."""
-        # The dispatcher moves a backlog of deliveries to the journal.
+        """Raise Overloaded if one of the Tries would wait too long in the dispatcher's queue.
+
+        `tx` is the interactive transaction to which the branch is added; None for a new
+        transaction.
+        """
+        # Deliveries are never rejected, because the dispatcher moves their backlog to the journal.
         actions = [branch.action for branch in branches if not branch.is_delivery]
         is_further = tx and any(b.spec.participant == branches[0].participant for b in tx.branches)
         wait_ms = FURTHER_WAIT_MS_MAX if is_further else WAIT_MS_MAX

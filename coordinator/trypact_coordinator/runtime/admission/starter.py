@@ -1,10 +1,12 @@
-"""Starts new transactions, or joins the existing transaction of a repeated request.
+"""Starts new transactions, or joins the existing transaction if the request is a duplicate.
 
 A request whose transaction exists is never rejected, because its initiator would conclude that
-nothing has happened. So a rejection waits for a lookup in the journal, unless the xid is new.
+nothing has happened. So before any rejection the xid is looked up in the journal, unless the client
+states that it has just generated the xid.
 
-A request waits here while a participant's instances are starting and have not responded. If it were
-started, and they never responded, its initiator would get no outcome, but could be charged later.
+A request also waits here while a participant's instances are starting and have not yet responded.
+If its transaction were started and they never responded, the initiator would time out without an
+outcome, while the transaction could still be confirmed later.
 """
 
 import asyncio
@@ -164,7 +166,7 @@ class Starter:
         return rejections
 
     async def _retry_after_exchange(self, requests: list[StartRequest]) -> None:
-        """Repeat requests whose participants may have registered with another coordinator."""
+        """Submit requests again after loading the registrations of the other coordinators."""
         try:
             await self._registry_exchange.next()
         except CoordinatorError as error:
@@ -184,7 +186,8 @@ class Starter:
                 request.xid, self._admit(request.spec, request.branches, request.rights)
             )
         except CoordinatorError as error:
-            # Its traceback would reference the request, which will reference the error.
+            # The traceback is dropped to avoid a reference cycle: its frames refer to the request,
+            # and the request will refer to the error.
             return error.with_traceback(None)
         except Exception as error:  # a bug, which must not affect the rest of the batch
             request.reply(error)
@@ -202,11 +205,13 @@ class Starter:
         try:
             self._registry.check(branches, needs_response=True)
         except CoordinatorError:
-            # An invalid field is a better explanation than the unknown name that results from it.
+            # If a name is unknown because a field is malformed, the error about that field is more
+            # useful, so it takes precedence.
             check_spec(spec)
             check_branches(branches, interactive=spec.interactive)
             raise
-        # After the registry, because calls stay queued for a URL that is down.
+        # This follows the registry's check, so that a URL that is down is reported as unavailable.
+        # Its calls stay queued, so it would otherwise be reported as overloaded.
         self._admission.check_participants(spec, branches)
         self._readiness.require_reachable(branches, interactive=spec.interactive)
         return begin(spec, branches, self._clock.now(), self._driver.epoch, self._policy)

@@ -51,7 +51,7 @@ class XidLookup:
             return
         self._queue.append((xids, callback))
         if self._task is None:
-            self._task = self._loop.create_task(self._run())
+            self._task = self._loop.create_task(self._query_batches())
 
     async def exists(self, xid: str) -> bool:
         """Return whether the journal has an xid. Raises JournalError or ShuttingDown."""
@@ -70,7 +70,7 @@ class XidLookup:
         while self._queue:
             _notify(self._queue.popleft()[1], ShuttingDown())
 
-    async def _run(self) -> None:
+    async def _query_batches(self) -> None:
         try:
             while self._queue:
                 await asyncio.sleep(self._delay_s)

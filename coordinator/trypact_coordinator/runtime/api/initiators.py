@@ -75,8 +75,9 @@ class TryReply(NamedTuple):
     """The reply to the request for a Try."""
 
     branch: Branch
-    # Only for a request that begins the transaction, because its sender is the owner. An earlier
-    # run may have stored another secret than the request has.
+    # The transaction's secret. It is returned only for a request that begins the transaction, whose
+    # sender is the owner. It may differ from the secret in that request if an earlier run has begun
+    # the transaction.
     secret: str
 
 
@@ -156,12 +157,15 @@ class Initiators:
     ) -> Transaction:
         """Apply the answer that the initiator has got from its fence, and wait for the outcome.
 
-        The answer counts only if it comes from the fence that a call would have to reach. Raises
-        UnknownTransaction, and UnknownBranch if the transaction has no local commit.
+        The answer is accepted only if `fence_id` is the fence that the coordinator's own call would
+        have to reach. Otherwise the coordinator calls the pivot to get the answer.
+
+        Raises UnknownTransaction, and UnknownBranch if the transaction has no local commit.
         """
         tx = await self.get(xid, rights)
         rights.require_participant(_local_commit_of(tx).spec.participant)
-        # The pivot is not yet due again if the journal has lost its record.
+        # Usually this returns at once. If the journal has lost the record that made the pivot due,
+        # the report has to wait until the other Tries have succeeded again.
         tx = await self._driver.wait(xid, CONDITION_FOR[WaitUntil.PIVOT_SENT])
         if not tx.decided:
             branch = _local_commit_of(tx)
@@ -197,8 +201,8 @@ class Initiators:
     ) -> TryReply:
         """Register a branch durably, call its Try, and return the branch with the answer.
 
-        A repeated request returns the same answer, even after the decision, so that a repeated run
-        of the initiator takes the same path.
+        A duplicate request returns the same answer, even after the decision, so that an initiator
+        that runs its block again takes the same path.
 
         Args:
             xid: the id of an interactive transaction.
@@ -226,7 +230,8 @@ class Initiators:
             check_deliveries(deliveries)
             tx = await self._starter.submit_and_wait(spec, (branch, *deliveries), exists, rights)
         is_new = tx.branch(branch.id) is None and not tx.decided
-        # A repeated Try returns the result.
+        # A duplicate request returns the branch's result, so a caller that does not own the
+        # transaction needs the right to the action even for an existing branch.
         if is_new or not rights.owns(tx):
             rights.require_branches((branch,))
         if is_new:
@@ -258,7 +263,7 @@ class Initiators:
     async def end_call(
         self, xid: str, ended: ServiceCallEnded, rights: Rights = UNRESTRICTED, secret: str = ""
     ) -> None:
-        """Record that a call is complete, with a receipt for the run that has sent it.
+        """Record that a service call has ended, with a receipt for the run that has made it.
 
         Raises ParticipantMissing, CallNotJoined and XidConflict as `commit` does.
         """
@@ -276,10 +281,10 @@ class Initiators:
     ) -> Transaction:
         """Decide Confirm.
 
-        Raises AlreadyCancelled, CallNotJoined unless each call of the run has a receipt,
-        XidConflict unless the transaction has exactly the branches of the run and of its calls, or
-        TryUnsettled unless every Try is OK. If a required participant has no branch, it decides
-        Cancel and raises ParticipantMissing.
+        Raises AlreadyCancelled, CallNotJoined unless each service call of the run has a receipt,
+        XidConflict unless the transaction has exactly the branches of the run and of its service
+        calls, or TryUnsettled unless every Try is OK. If a required participant has no branch, it
+        decides Cancel and raises ParticipantMissing.
         """
         await self._authorize(xid, rights)
         new = await self._new_deliveries(xid, run.deliveries, rights)
@@ -324,7 +329,7 @@ class Initiators:
     async def get(
         self, xid: str, rights: Rights = UNRESTRICTED, call: JoinedCall | None = None
     ) -> Transaction:
-        """Return the durable state of a transaction to its owner, or to the service of a call.
+        """Return the durable state of a transaction to its owner, or to a joined service.
 
         Raises UnknownTransaction.
         """
@@ -336,7 +341,10 @@ class Initiators:
         return tx
 
     async def _authorize(self, xid: str, rights: Rights) -> None:
-        """Check the caller before a request. The owner never changes, so this is no race."""
+        """Require that the caller owns the transaction.
+
+        The check can precede the request's step without a race, because the owner never changes.
+        """
         if not rights.is_unrestricted:
             await self.get(xid, rights)
 
@@ -449,7 +457,8 @@ class Initiators:
         tx = await self.get(xid)
         new = not_yet_admitted(tx, deliveries)
         if tx.decided:
-            # The core rejects them with the decision, which is a better answer than the registry's.
+            # The registry is not consulted. The core rejects these deliveries with an error that
+            # names the decision, which is more useful than an error about an unknown action.
             return new
         rights.require_branches(new)
         return await self._registry_exchange.check_registered(lambda: self._expand_deliveries(new))

@@ -67,7 +67,7 @@ class ActiveTransaction:
         for watcher in watchers:
             condition, callback = watcher
             if condition(tx):
-                self._call(callback, tx)
+                self._invoke_watcher(callback, tx)
             else:
                 self.watchers.append(watcher)
 
@@ -80,9 +80,9 @@ class ActiveTransaction:
             if reply is not None:
                 resolve(reply, error)
         for _, callback in watchers:
-            self._call(callback, error)
+            self._invoke_watcher(callback, error)
 
-    def _call(self, callback: Watcher, result: Transaction | CoordinatorError) -> None:
+    def _invoke_watcher(self, callback: Watcher, result: Transaction | CoordinatorError) -> None:
         try:
             callback(result)
         except Exception as error:  # a bug in one watcher must not affect the others

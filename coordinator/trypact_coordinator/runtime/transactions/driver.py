@@ -1,9 +1,9 @@
 """Executes the step results of all transactions in memory.
 
-Write before send: calls and replies of a step leave after its record is durable. While a record of
-a transaction is being written, further events wait in the transaction's inbox, so a transaction has
-at most one pending record. Transactions have no tasks: answers, written records and timers are
-callbacks that process the next event.
+Write before send: a step's calls and replies are sent only after its forced record is durable.
+While a record is being written, further events wait in the transaction's inbox, so a transaction
+has at most one pending record. A transaction has no asyncio task. Answers, written records and
+timers arrive as callbacks, and each callback processes the next events.
 """
 
 import asyncio
@@ -162,7 +162,11 @@ class Driver:
 
     @contextlib.contextmanager
     def removals(self) -> Iterator[set[str]]:
-        """Collect the xids that leave memory. A row that was read before that may be outdated."""
+        """Provide a set that collects the xids that leave memory during the block.
+
+        A caller that reads rows from the journal uses it to discard the rows that may have become
+        outdated during its query.
+        """
         key = object()
         try:
             yield self._removals.setdefault(key, set())
@@ -182,14 +186,15 @@ class Driver:
         elif loaded is None:
             raise UnknownTransaction(f"transaction {xid} does not exist")
         else:
-            # Before `_activate`, which would evict an idle transaction.
+            # The event is queued before `_activate`, which would otherwise find the transaction
+            # idle and evict it again.
             active = self._add(xid)
             active.inbox.append((event, future))
             self._activate(active, loaded)
         return await future
 
     async def initiator_request(self, xid: str, event: Event) -> Transaction:
-        """Process an initiator's request like `request`, after any doubt has ended."""
+        """Do the same as `request`, but first wait until the transaction is not in doubt."""
         if self._policy.lost_epoch:
             await self.wait(xid, self.is_certain)
         return await self.request(xid, event)
@@ -232,7 +237,8 @@ class Driver:
         elif condition(loaded):
             return loaded
         else:
-            # Before `_activate`, which would evict an idle transaction.
+            # The watcher is added before `_activate`, which would otherwise find the transaction
+            # idle and evict it again.
             active = self._add(xid)
             active.watch(condition, callback)
             self._activate(active, loaded)
@@ -373,7 +379,8 @@ class Driver:
         active = self._transactions.get(xid)
         if active is None:
             if isinstance(event.answer, Ok | Refused):
-                # A late answer, which arrived during the back-off.
+                # The call had timed out, and its transaction has left memory during the back-off. A
+                # late result is still worth loading it for.
                 task = self._loop.create_task(self._load_and_answer(xid, event))
                 self._reloads.add(task)
                 task.add_done_callback(self._reloads.discard)
@@ -384,7 +391,7 @@ class Driver:
         self._answered_transactions[xid] = active
 
     async def _load_and_answer(self, xid: str, event: Answered) -> None:
-        # After an error, the operation is repeated when its back-off ends.
+        # An error can be ignored, because the operation is retried when its back-off ends.
         with contextlib.suppress(CoordinatorError):
             await self.request(xid, event)
 
@@ -433,7 +440,8 @@ class Driver:
             return
         if any(branch.in_flight for branch in tx.branches):
             return
-        # The report usually follows within milliseconds, as the answer to a call would.
+        # The initiator's report of its local commit usually arrives within milliseconds, so the
+        # transaction stays in memory as it would for a call in flight.
         if active.wake_at is not None and any(branch.awaits_initiator for branch in tx.branches):
             return
         if tx is active.last_recorded or tx.due_at is None or tx == active.last_recorded:
@@ -474,8 +482,9 @@ class Driver:
     def _activate(self, active: ActiveTransaction, transaction: Transaction) -> None:
         active.tx = active.last_recorded = transaction
         self._update_bytes(active, transaction)
-        # Some steps write no record, such as sending a Try again. So the journal may be older than
-        # the transaction was, even within an epoch, unless it is decided and no call is in flight.
+        # Some steps write no record, such as the retry of a Try. So even within one epoch, the
+        # stored state may lag behind what was sent, and needs `Recovered`. It is known to be
+        # current only if the transaction is decided and has no call in flight.
         has_calls = any(branch.in_flight for branch in transaction.branches)
         may_be_older = transaction.epoch != self.epoch or has_calls or not transaction.decided
         # The events in the inbox must find the recovered state, so this event precedes them.

@@ -4,10 +4,12 @@ One batch is written at a time, and the next one collects records meanwhile. A f
 which a call or a reply waits, is written as soon as the previous batch is. A lazy record waits up
 to `LAZY_DELAY` for a forced one, because sharing its commit costs nearly nothing.
 
-A record whose row another session has locked is set aside and repeated, so that it delays no other.
+If another database session has locked a record's row, that record is set aside and retried later,
+so that it does not delay the others.
 
-The callbacks of written records run a few in each turn of the event loop. A stream is read once in
-a turn, so long turns would keep even a rejection waiting for seconds; see docs/decisions/0044.
+The callbacks of written records run in small groups, one group for each turn of the event loop. A
+stream is read only once per turn, so under overload long turns would delay even a rejection by
+seconds; see docs/decisions/0044.
 """
 
 import asyncio
@@ -78,7 +80,8 @@ class GroupCommit:
         self._observe = observe
         self._records_in_batch_max = settings.records_in_batch_max
         self._bytes_in_batch_max = settings.bytes_in_batch_max
-        # A writer that resumes much later than the other coordinators would appear to be faulty.
+        # The back-off is capped at a third of the lease. After an outage of the journal, a writer
+        # that resumed much later than the other coordinators would appear to be faulty.
         self._retry_seconds_max = settings.lease_ms / 1000 / 3
         self._stats = stats
         self._load = load
@@ -89,7 +92,8 @@ class GroupCommit:
         self._lazy_timer: asyncio.TimerHandle | None = None
         # The xids of all records without a result.
         self._pending_xids: set[str] = set()
-        # The records that are set aside, and the xids whose locks were logged and have not ended.
+        # The records that wait for a retry because their rows are locked. Their xids stay in
+        # `_locked_xids` until the write succeeds, so that each lock is logged once.
         self._locked: list[Submission] = []
         self._locked_xids: set[str] = set()
         # The written records whose callbacks are still to run.
@@ -120,7 +124,7 @@ class GroupCommit:
 
     def start(self) -> None:
         """Start the writer task."""
-        self._task = asyncio.create_task(self._run(), name="group-commit")
+        self._task = asyncio.create_task(self._write_batches(), name="group-commit")
 
     def submit(self, record: Record, callback: WriteCallback) -> None:
         """Queue a record; `callback` is called once, in a later turn of the event loop.
@@ -128,7 +132,7 @@ class GroupCommit:
         An xid may have one pending record at a time.
         """
         xid = record.transaction.xid
-        # Not `invariant`, which would format the message for every record.
+        # `invariant` is not used here, because it would format the message for every record.
         if xid in self._pending_xids:
             raise InvariantViolated(f"transaction {xid} has two pending records")
         if self._failure is not None:
@@ -168,7 +172,7 @@ class GroupCommit:
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _run(self) -> None:
+    async def _write_batches(self) -> None:
         batch: list[Submission] = []
         try:
             while True:
@@ -251,7 +255,11 @@ class GroupCommit:
         return batch
 
     async def _write(self, batch: list[Write]) -> Sequence[WriteResult]:
-        """Write a batch, and retry while the journal is unavailable: a result must be known."""
+        """Write a batch, and return the result of each record.
+
+        An outage of the journal is retried until it ends or the coordinator stops, because the
+        transactions cannot continue without knowing whether their records were written.
+        """
         retry_delay = _RETRY_SECONDS_FIRST
         self._writing_since = self._elapsed()
         while self._failure is None:

@@ -36,10 +36,11 @@ _Coroutine: TypeAlias = "CoroutineType[object, object, object]"
 
 
 class _Statements:
-    """The calls that one run of a handler makes on its connection or session.
+    """Tracks the calls that an async handler makes on its connection or session.
 
-    `asyncio.gather` raises the first exception while its other tasks continue. Their statements
-    would follow the rollback, and be committed by the next transaction on that connection.
+    `asyncio.gather` raises the first exception while its other tasks continue. Without this
+    tracking, their statements would run after the rollback, and the next transaction on that
+    connection would commit them.
     """
 
     def __init__(self, handle: object, connection: object) -> None:
@@ -51,15 +52,17 @@ class _Statements:
 
     def create(self, owner: object, name: str, call: Callable[[], Awaitable[object]]) -> _Coroutine:
         """Return a coroutine that makes a call of a method of `owner`."""
-        coroutine = cast("_Coroutine", self._run(owner, name, call))
+        coroutine = cast("_Coroutine", self._await_tracked(owner, name, call))
         coroutine.__qualname__ = name
         if not self._has_ended:
             self._created.append(coroutine)
         return coroutine
 
-    async def _run(self, owner: object, name: str, call: Callable[[], Awaitable[object]]) -> object:
+    async def _await_tracked(
+        self, owner: object, name: str, call: Callable[[], Awaitable[object]]
+    ) -> object:
         if self._has_ended:
-            if self._is_handlers(owner):
+            if self._belongs_to_handler(owner):
                 raise ParticipantError(
                     f"{name} was called after its handler had ended; a task that outlives the "
                     "handler needs its own connection or session"
@@ -76,7 +79,7 @@ class _Statements:
             self._in_flight.remove(finished)
             finished.set_result(None)
 
-    def _is_handlers(self, owner: object) -> bool:
+    def _belongs_to_handler(self, owner: object) -> bool:
         # The result of `session.connection()` may have had no call while the handler ran.
         if isinstance(owner, AsyncConnection) and owner.sync_connection is self._connection:
             return True
@@ -98,34 +101,38 @@ class _Statements:
             await_only(asyncio.wait(self._in_flight))
 
 
-# The tasks that a handler starts inherit it.
+# The tracker of the running handler. The tasks that the handler starts inherit it.
 _statements: ContextVar[_Statements | None] = ContextVar("trypact_statements", default=None)
 
 
 def in_greenlet(handler: Callable[..., Awaitable[ResultT] | ResultT]) -> Callable[..., ResultT]:
-    """Return a function that awaits a handler. If its last argument is a connection, it is async.
+    """Wrap an async handler in a blocking function, which must be called in a greenlet.
 
-    It raises ParticipantError if the handler has called a method of its connection or session
-    without `await`, because that statement would be missing from the commit. No such call outlasts
-    the function.
+    If the last argument is a SQLAlchemy `Connection`, the handler receives it as an
+    `AsyncConnection`.
+
+    The wrapper raises ParticipantError if the handler has called a method of its connection or
+    session without `await`, because that statement would be missing from the commit. Before it
+    returns, it waits for the statements that the handler's tasks still have in flight.
     """
 
-    def wait(*arguments: object) -> ResultT:
+    def await_handler(*arguments: object) -> ResultT:
         result = handler(*arguments)
         return await_only(result) if isawaitable(result) else result
 
-    def run(*arguments: object) -> ResultT:
+    def invoke_and_check_awaits(*arguments: object) -> ResultT:
         *others, last = arguments
         handle = as_async(last) if isinstance(last, Connection) else last
         if (transaction := running_transaction()) is None:
-            return wait(*others, handle)
+            return await_handler(*others, handle)
         statements = _Statements(handle, transaction.handle)
         token = _statements.set(statements)
         try:
-            result = wait(*others, handle)
+            result = await_handler(*others, handle)
             statements.require_awaited(transaction)
         except BaseException:
-            # Now, because the other tasks continue while `end` waits.
+            # The sessions are abandoned before `end` waits, because the handler's other tasks
+            # continue during that wait.
             abandon_sessions()
             raise
         finally:
@@ -133,7 +140,7 @@ def in_greenlet(handler: Callable[..., Awaitable[ResultT] | ResultT]) -> Callabl
             statements.end()
         return result
 
-    return run
+    return invoke_and_check_awaits
 
 
 def as_async(connection: Connection) -> AsyncConnection:

@@ -48,7 +48,9 @@ def commit_if_intact(connection: Connection) -> None:
         commit()
 
     send(connection, _SAVEPOINT)
-    # A further listener would not be the last, because the engine's follow the connection's.
+    # The savepoint must be released after the last listener. Adding a listener cannot ensure that,
+    # because the engine's listeners run after the connection's, so the pooled connection's `commit`
+    # is wrapped instead.
     vars(pooled)["commit"] = release_and_commit
     try:
         connection.commit()

@@ -185,11 +185,13 @@ class SqlTransaction(SqlConnection):
         self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
     ) -> None:
         super().__init__(handle, dialect, driver, schemas)
-        # The running handler, for error messages, and the first thing that it was denied.
+        # The name of the running handler, for error messages. The next two fields hold its first
+        # violation of the guard's rules, and the error for a write on another connection.
         self._subject = ""
         self._violation: ParticipantError | None = None
         self._other_write: ParticipantError | None = None
-        # The errors of its statements after which another attempt can succeed.
+        # The deadlocks, lock timeouts and lost connections that the handler's statements have met.
+        # They are raised after the handler even if it has caught them.
         self._interruptions: list[Exception] = []
         self._hooks: list[Callable[[bool], object]] = []
 
@@ -216,7 +218,8 @@ class SqlTransaction(SqlConnection):
             with running_handler(self), self.driver.watched(self), self._watched():
                 result = handler(self.handle)
         except Exception as error:
-            # A handler that refuses after any error would hide the remedy.
+            # A handler may catch the guard's error about another connection, and refuse. The
+            # guard's error is raised instead, because it tells the developer what to fix.
             if self._other_write is not None and isinstance(error, HandlerAnswer):
                 raise self._other_write from None
             if not isinstance(error, RetryLater):
@@ -232,7 +235,7 @@ class SqlTransaction(SqlConnection):
         return result
 
     def note_error(self, error: Exception, text: str) -> None:
-        """Keep the error of a handler's statement if it is a reason to repeat the call."""
+        """Remember the error of a handler's statement if the call must be retried because of it."""
         if is_interruption(error, text, may_lock=may_lock(text, is_mysql=self.is_mysql)):
             self._interruptions.append(error)
 
@@ -256,7 +259,11 @@ class SqlTransaction(SqlConnection):
         return False
 
     def note_violation(self, what: str) -> ParticipantError:
-        """Return the error that is raised when the running handler returns."""
+        """Record that the handler has broken a rule, and return the error for its first violation.
+
+        `guard_handler` raises this error when the handler returns, even if the handler has caught
+        it.
+        """
         self._violation = self._violation or ParticipantError(f"{self._subject} {what}")
         return self._violation
 
@@ -411,7 +418,8 @@ class SqlDatabase(ABC):
 
     def create_table(self, table: Table) -> None:
         """Create a table, or add its missing columns. Raises WrongTable."""
-        # Another instance may be ahead with the table, and then with each column and each index.
+        # Instances that start together race to create the table, each column and each index. Each
+        # lost race is an error, so there is one attempt for each of these objects.
         for remaining in reversed(range(len(table.columns) + len(table.indexes))):
             try:
                 self._create_table(table)
@@ -433,7 +441,11 @@ class SqlDatabase(ABC):
 
 @contextmanager
 def hiding_methods(owner: object, methods: Mapping[str, Callable[..., object]]) -> Iterator[None]:
-    """Replace methods of one object during a block, except those that it has replaced itself."""
+    """Replace methods of one object during a block.
+
+    A method is left alone if the object already has an attribute of that name, for example because
+    the application has patched it.
+    """
     # An attribute of the object hides the method of its class. A class in C may allow none.
     attributes = getattr(owner, "__dict__", {})
     hidden = {name: method for name, method in methods.items() if name not in attributes}

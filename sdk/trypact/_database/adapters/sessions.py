@@ -183,7 +183,8 @@ class HandlerSessions:
         # The handler's session, and the sync session inside it if it is async.
         self._session: EitherSession | None = None
         self._sync: Session | None = None
-        # While this object exists, `AsyncSession.connection` returns it, so its calls are checked.
+        # The reference keeps this object alive. As long as it exists, `AsyncSession.connection`
+        # returns it instead of a new connection whose awaits would not be checked.
         self._async_connection: AsyncConnection | None = None
         self._is_committed = False
         # The application's scopes that share the session, such as tasks or application contexts.
@@ -254,13 +255,15 @@ class HandlerSessions:
 
     def commit(self) -> None:
         """Write the changes of the handler's session. An async session needs a greenlet."""
-        # The handler has returned, and its background tasks start while the commit waits.
+        # The handler has returned, but an async commit lets its background tasks run. They are
+        # released first, so that they do not count as part of the handler.
         release_tasks()
         self._is_ending = True
         if (session := self._sync) is None or self._is_committed or self._transaction.has_violation:
             return
-        # The result and the deferred listeners read entities that can no longer load themselves.
-        # The session holds weak references, so only entities that are still in use are loaded.
+        # After the commit, expired entities can no longer load their attributes, but the result's
+        # encoder and the deferred listeners may read them. So they are reloaded below. The session
+        # holds weak references, so this loads only entities that are still in use.
         expired = [state for state in map(instance_state, session) if state.expired]
         session.expire_on_commit = False
         if session.in_transaction():
@@ -273,7 +276,8 @@ class HandlerSessions:
     def _close(self, session: Session) -> None:
         """End the session's savepoint and detach its entities, but keep it usable."""
         self.check_discarded(session)
-        # Each scope expects a session of its own, so it must not detach the entities of the others.
+        # Several scopes, such as tasks, may share this session while each believes that it has its
+        # own. Closing it in one scope must not detach the entities of the others.
         if len(self._scopes) > 1 or self._transaction.has_violation:
             return
         expired = [entity for entity in session if instance_state(entity).expired]
@@ -299,7 +303,8 @@ class HandlerSessions:
         if (words := _SAVEPOINTS.get(type(statement))) is None:
             return execute(statement, *arguments, **options)
         name = statement.ident
-        # The guard checks the transaction after the handler, and its end releases the savepoints.
+        # The last RELEASE is left out to save a round trip. The guard checks the transaction after
+        # the handler anyway, and the end of the transaction releases all savepoints.
         if not (self._is_ending and isinstance(statement, expression.ReleaseSavepointClause)):
             self._transaction.send(f"{words} {name}")
         return None
@@ -353,7 +358,11 @@ class HandlerSessions:
         _rolled_back.discard(state)
 
     def watch(self, session: Session, *, begins: bool) -> None:
-        """Note the use of a session. Any other than the handler's must not keep changes."""
+        """Record that the handler uses a session.
+
+        If it is not the handler's own session, it is checked for changes when it closes and when
+        the handler ends, because the fence would neither commit them nor roll them back.
+        """
         if session is self._sync:
             self.has_written &= not begins
         elif session not in self._others and not others_allowed.get():
@@ -364,7 +373,8 @@ class HandlerSessions:
                 self._check_other(session, before, roll_back=False)
                 expunge_all()
 
-            # `close()` begins with this method, and has no event before it forgets the changes.
+            # `close()` forgets the session's changes without firing an event first. It starts by
+            # calling `expunge_all`, so the check is attached to that method.
             self._replace(session, "expunge_all", check_and_expunge)
             self._cleanup.callback(self._check_other, session, before, roll_back=begins)
 

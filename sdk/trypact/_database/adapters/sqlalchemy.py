@@ -96,7 +96,8 @@ class SqlAlchemyDatabase(SqlDatabase):
                 if self.backend.is_autocommit(connection):
                     raise ParticipantError(f"the driver's connection {AUTOCOMMIT}")
             transaction = SqlAlchemyTransaction(connection, self._factory)
-            # Before the handler's hooks, which may be slow.
+            # This hook is registered first, so that the next writer need not wait for the handler's
+            # hooks, which may be slow.
             transaction.after_transaction(lambda committed: turn.close())
             try:
                 yield transaction
@@ -108,13 +109,14 @@ class SqlAlchemyDatabase(SqlDatabase):
         with self._connect(limits) as connection:
             driver: Any = connection.connection.driver_connection
             if is_in_transaction(driver):
-                # Leaving it would roll back a setting such as the search_path.
+                # Ending it would roll back what the listener has set, such as the search_path.
                 raise ParticipantError("a pool event listener has begun a transaction")
             if self.dialect.driver != "psycopg" or self.dialect.is_async:
                 connection.execution_options(isolation_level="AUTOCOMMIT")
                 yield SqlAlchemyTransaction(connection)
                 return
-            # SQLAlchemy's option would add a tenth to the CPU time of a single statement.
+            # The driver's flag is set directly, because SQLAlchemy's option for autocommit would
+            # add a tenth to the CPU time of a single statement.
             driver.autocommit = True
             try:
                 yield SqlAlchemyTransaction(connection)
@@ -177,7 +179,8 @@ class SqlAlchemyTransaction(SqlTransaction):
 
     @contextmanager
     def wrapped_errors(self, text: str) -> Iterator[None]:
-        # A handler can pass any connection to a statement, which bypasses SQLAlchemy's events.
+        # trypact's own statements go to the driver's cursor and bypass SQLAlchemy's events. A
+        # handler can run one on any connection, so the check for other connections is made here.
         _check_write(self.handle, text)
         try:
             yield

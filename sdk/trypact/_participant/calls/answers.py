@@ -10,7 +10,7 @@ from trypact._database.outage_log import OutageLog
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.calls.databases import DatabaseChosen, OtherFence
 from trypact._participant.calls.runner import Rehearsed
-from trypact._participant.calls.scheduler import Overloaded
+from trypact._participant.calls.scheduler import NoFreeWorker
 from trypact._participant.calls.transient import is_transient
 from trypact._participant.handlers.actions import Actions, HandlerNotFound
 from trypact._protocol.ids import UNKNOWN_FENCE
@@ -77,7 +77,7 @@ def _retry(later: RetryLater) -> transaction_pb2.Answer:
     retry = transaction_pb2.Answer.Retry(
         after_ms=round(later.after * 1000),
         reason=later.reason,
-        overloaded=isinstance(later, Overloaded),
+        overloaded=isinstance(later, NoFreeWorker),
     )
     return transaction_pb2.Answer(retry=retry)
 
@@ -111,7 +111,8 @@ def _error(error: BaseException, call: IncomingCall, actions: Actions) -> transa
         raised = f"{subject}: the handler raised {exception.type}"
         answer = error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, raised)
         if is_transient(error):
-            # The coordinator gives a Try up after a few failures of its handler.
+            # The coordinator gives up on a Try after a few HANDLER_FAILED answers. A temporary
+            # error must not count towards that limit, so it is reported as another failure.
             answer.error.failure = transaction_pb2.FAILURE_PARTICIPANT_ERROR
     answer.error.exception.CopyFrom(exception)
     return answer

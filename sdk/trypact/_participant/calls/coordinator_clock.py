@@ -20,8 +20,10 @@ class CoordinatorClock:
             sent_at_us: when the heartbeat was sent, on this machine's clock.
             coordinator_us: the coordinator's time when it answered.
         """
-        # The coordinator answered between the two instants. The previous value changes only as far
-        # as it contradicts them, so that a slow heartbeat does not make the difference inaccurate.
+        # The coordinator read its clock at some time between the heartbeat's start and now, which
+        # gives a range for the difference. The estimate is kept if it lies in this range, and
+        # otherwise moved to its nearest end. A slow heartbeat has a wide range, so it cannot spoil
+        # a good estimate.
         least = coordinator_us - now_us()
         most = coordinator_us - sent_at_us
         self.ahead_us = max(least, min(self.ahead_us, most))

@@ -19,7 +19,8 @@ from trypact.fence._fence import Fence
 if TYPE_CHECKING:
     from trypact.fence._sql.fence import SqlFence
 
-# A fence's id is read again after this time, because its database may have been exchanged.
+# A fence's id is cached for this long. It must be read again, because a failover or a restore may
+# have put another database behind the same connection settings.
 ID_AGE_MAX_S = 1.0
 _SPARE_THREADS = 512
 
@@ -27,7 +28,7 @@ Choose = Callable[[Call[Any]], str | Awaitable[str | None] | None]
 
 
 class DatabaseChosen(Exception):
-    """A call names no database, and the coordinator must repeat it with this one."""
+    """The call names no database, so the coordinator must send it again with this name."""
 
     def __init__(self, name: str) -> None:
         super().__init__(f"the call belongs in the database {name}")
@@ -119,7 +120,9 @@ class Databases:
         return DatabaseChosen(name)
 
     def identified(self, name: str, expected: str, age_max_s: float = ID_AGE_MAX_S) -> Fence:
-        """Return the fence of a database, after reading its id unless that was done recently.
+        """Return the fence of a database, after checking that it has the id that is `expected`.
+
+        The id is read from the database unless it was read within `age_max_s`.
 
         Raises OtherFence, and the errors of `fence`.
         """
@@ -143,7 +146,10 @@ class Databases:
             self._writable_at[name] = time.monotonic()
 
     def is_identified(self, name: str, expected: str, age_max_s: float = math.inf) -> bool:
-        """Whether the fence of a database has had an id within some seconds; "" needs no check."""
+        """Whether the fence's cached id is `expected`, and was read within `age_max_s`.
+
+        It is also True if the coordinator expects no particular id, which is "".
+        """
         *known, read_at = self._ids.get(name, (None, "", 0.0))
         is_recent = time.monotonic() - read_at < age_max_s
         return not expected or (is_recent and known == [self.fences.get(name), expected])
@@ -152,7 +158,8 @@ class Databases:
 def without_database(call: IncomingCall, refusal: Refuse) -> Ok | Refused:
     """Return the answer to a call that belongs in no database.
 
-    No fence stores the refusal, so it is a technical one, which counts only for this attempt.
+    No fence can store this refusal, so it is marked as `failed`, and a duplicate of the call may
+    get another answer. A Cancel succeeds if no Try has, because there is nothing to undo.
     """
     is_empty_cancel = call.operation is Operation.CANCEL and not call.tried
     return Ok() if is_empty_cancel else Refused(refusal.reason, failed=True)

@@ -215,14 +215,14 @@ class FenceService:
         if rejection := self._check_participant(request.participant, method):
             return reply(error=rejection)
 
-        def run() -> _ReplyT:
+        def identify_and_query() -> _ReplyT:
             databases = self._runner.databases
             return work(databases.identified(request.database, request.fence_id, age_max_s=0))
 
         turns = self._skip_turns if isinstance(request, SkipRequest) else self._turns
         subject = f"{request.participant}: {method} failed"
         try:
-            return await self._run(turns[request.database], run)
+            return await self._query_in_turn(turns[request.database], identify_and_query)
         except OtherFence as error:
             return reply(error=other_fence_answer(error).error)
         except FenceUnavailable as error:
@@ -234,9 +234,9 @@ class FenceService:
             return reply(error=_error(why))
 
     async def _read(self, database: str, query: Callable[[], ResultT]) -> ResultT:
-        return await self._run(self._turns[database], query)
+        return await self._query_in_turn(self._turns[database], query)
 
-    async def _run(self, turn: asyncio.Lock, query: Callable[[], ResultT]) -> ResultT:
+    async def _query_in_turn(self, turn: asyncio.Lock, query: Callable[[], ResultT]) -> ResultT:
         if self._runner.is_async:
             from sqlalchemy.util import greenlet_spawn
 

@@ -1,7 +1,9 @@
 """Keeps the calls that wait for a locked row from occupying all workers and connections.
 
-Calls wait for locks for seconds, so that a hot row serves them in turn. Once such a wait has
-failed, waits are short, and the calls wait in the coordinator instead. See
+Normally a call waits several seconds for a lock, so that the calls for a hot row are served in
+turn. If such a long wait times out, some transaction is holding its lock for a long time. For the
+next `SHORT_WAITS_S`, calls then wait only briefly. A call that times out is answered with "retry",
+so that it waits in the coordinator, where it needs neither a worker nor a connection. See
 docs/decisions/0046-short-lock-timeouts.md.
 """
 
@@ -17,18 +19,25 @@ from trypact.fence._rules import Key, key_of
 
 # Waits are short for this long after a long wait has failed.
 SHORT_WAITS_S = 15.0
-# Meanwhile one waiter gets a long wait at this interval, to find out whether the lock remains.
+# While waits are short, one waiter gets a long wait at this interval. If that wait fails too, the
+# lock is still held, and the period of short waits is extended.
 PROBE_INTERVAL_S = 5.0
-# The part of a call's remaining time for one lock. PostgreSQL can wait twice for a row: for the
-# first place in its queue, and then for its holder.
+# The share of a call's remaining time that one lock wait may take. It is below one half, because
+# PostgreSQL can wait twice for a row: first to reach the head of the row's queue, and then for the
+# transaction that holds the lock.
 _LOCK_SHARE = 0.45
 _WAITERS_MAX = 50_000
-# With the coordinator's own back-off, a lock of 10 s would make a Confirm stuck.
+# The delay that a waiter requests, by attempt. The coordinator's own back-off is shorter, so a
+# Confirm behind a lock of 10 s would use up its attempts and be reported as stuck.
 _DELAYS_S = (1, 2, 4, 8, 10)
 
 
 def retry_of_waiter(attempt: int) -> RetryLater:
-    """Return the answer to a waiter. After an outage, the coordinator would slow all calls down."""
+    """Return the answer to a call that has had a lock timeout.
+
+    It is "retry" and not an error, because the coordinator would take an unavailable database for
+    an outage, and slow down the calls that need no locked row too.
+    """
     delay_s = _DELAYS_S[min(attempt, len(_DELAYS_S)) - 1] * random.uniform(0.5, 1.5)  # noqa: S311
     return RetryLater(delay_s, "the call needs a lock that another local transaction holds")
 
@@ -61,7 +70,11 @@ class LockWaits:
         return math.ceil(min(remaining_s * _LOCK_SHARE * 1_000, LONG_LOCK_WAIT_MS))
 
     def note_failed_batch(self, started_at: float, now: float) -> None:
-        """Record a failed batch on MySQL, whose shortest wait of a second counts as a long one."""
+        """Record that a batch has failed on MySQL.
+
+        MySQL's shortest lock timeout is one second. A batch that took that long has probably waited
+        for a lock, which counts as a failed long wait.
+        """
         if now - started_at >= 1:
             self.short_until = now + SHORT_WAITS_S
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class Rehearsed(Exception):
-    """Replaces the outcome of a rehearsal's handler, so that the fence rolls back."""
+    """Always raised after the handler of a rehearsal, so that the fence rolls back its writes."""
 
 
 class BatchKey(NamedTuple):
@@ -45,7 +45,8 @@ class BatchKey(NamedTuple):
 
     # A batch handler; None for all statements and counters.
     handler: BoundHandler | None
-    # For all calls together. A larger call forms a batch of its own.
+    # The limit for the payloads of all calls of a batch together. A call that exceeds it alone
+    # forms a batch of one.
     payload_bytes_max: int = sys.maxsize
 
 
@@ -89,14 +90,16 @@ class Runner:
         fence = self.databases.fences.get(call.database)
         if fence is None or type(fence) is not type(self.databases.first):
             return None
-        # Statements have a key even with a `batch_size` of 1, because a batch has their shortcut.
+        # Statements get a key even with a `batch_size` of 1, because only the path for batches can
+        # answer a call in one round trip.
         if handler.function is None and fence.groups_calls:
             key = _STATEMENTS
         elif handler.takes_batches and self.batch_size > 1:
             key = BatchKey(handler)
         else:
             return None
-        # These calls fail or have further checks, which concern no other call.
+        # These calls run alone, because they fail on purpose, delay their commit or need further
+        # checks, none of which may affect other calls.
         if call.rehearsal or call.slow_commit or call.is_replay:
             return None
         return key if self.databases.is_identified(call.database, call.fence_id) else None
@@ -135,7 +138,8 @@ class Runner:
         calls = list(map(BoundHandler.with_no_cancel, handlers, calls))
         if is_batch and handlers[0].function is None:
             return self._pass_statements_to_fence(handlers, calls, cast("SqlFence[Any]", fence))
-        # A failed batch is retried call by call, which would run a single call's function twice.
+        # A batch of one runs as a single call. If it failed as a batch, it would be retried
+        # individually, and its function would run twice for no benefit.
         if len(calls) == 1:
             return self._pass_call_to_fence(handlers[0], calls[0], fence)
         return fence.apply_once(calls, self._function_batch)

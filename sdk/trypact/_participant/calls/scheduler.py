@@ -1,25 +1,28 @@
-"""Runs a participant's calls on a limited number of workers.
+"""Queues a participant's calls, and runs them on a limited number of workers.
 
-A worker is a thread, or for async handlers a greenlet in a task of the event loop. So no code below
-the scheduler is async. The scheduler owns the tasks, so a client that disconnects cancels none.
+A worker is a thread, or for async handlers a greenlet in a task of the event loop. In both cases it
+runs blocking code, so the runner and the fence have no async variants. The scheduler owns the
+tasks, so a coordinator that disconnects does not cancel a running handler.
 
-Calls of one branch run one after another. A duplicate joins the running call and gets its
-answer, so a handler that hangs occupies one worker, and not one more for each retry. A call that
-has not started in time is returned to the coordinator, which calls again after its back-off.
+Order: the calls of one branch run one after another. A duplicate of a running call does not run,
+but gets the same answer. A handler that hangs therefore occupies one worker, and not one more for
+each retry. A call that has not started within half of its timeout is answered with "retry", and the
+coordinator sends it again after its back-off.
 
-The calls of each handler wait in a queue of their own, and a free worker goes to the queue with the
-fewest running calls. While the calls of a queue have stalled, a queue without a running call may
-use a spare worker. So a slow handler delays neither other actions nor its own Confirms.
+Fairness: each handler has a queue of its own, and a free worker goes to the queue with the fewest
+running calls. If the calls of one queue stall and hold all workers, a queue without a running call
+may use one of the spare workers. So a slow Try delays neither other actions nor its own Confirms.
 
-Calls that may share a local transaction wait in one queue, and a batch contains all calls that
-arrived since the previous batch of that queue started. So a queue runs one batch at a time. After
-`BATCH_WAIT_MAX_S` the next one starts anyway, so that one slow handler does not block all others.
-With a `batch_delay`, the next batch also collects calls for as long as the previous one took
-(docs/decisions/0025-one-execution-path-for-handlers.md). The `BatchKey` of a queue limits the size
-of its batches.
+Batching: calls that may share a local transaction wait in one queue, which runs one batch at a
+time. The next batch takes the calls that have arrived in the meantime, so batches grow with the
+load, up to the limits of `batch_size` and the `BatchKey`. If a batch takes longer than
+`BATCH_WAIT_MAX_S`, the next one starts beside it, so that one slow call does not block all others.
+With a `batch_delay`, a queue also pauses between two batches to collect more calls
+(docs/decisions/0025-one-execution-path-for-handlers.md).
 
-Several databases share the workers, and each has queues of its own. The calls to a database that
-has stalled no longer count as workers of the others, so that it does not stop them.
+Several databases: they share the workers, but each has its own queues. When a database stalls, its
+running calls no longer count against the worker limit of the other databases, which can therefore
+continue.
 """
 
 import asyncio
@@ -45,8 +48,9 @@ from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult, Key, key_of
 
 logger = logging.getLogger("trypact.participant")
 
-# Maximum number of unanswered calls of a stream, of all unary RPCs, or of a route. A stream pauses
-# above it; other calls are rejected, and the coordinator retries them.
+# The maximum number of unanswered calls. It applies separately to each stream, to all unary RPCs
+# together, and to each HTTP route. At the limit, a stream is no longer read, while other calls are
+# rejected and later retried by the coordinator.
 CALLS_MAX = 1024
 # How long queued calls wait for the running batch before the next one starts beside it.
 BATCH_WAIT_MAX_S = 0.2
@@ -62,7 +66,7 @@ STALL_S = 0.5
 _QUEUE_STALL_SHARE = 0.2
 
 
-class Overloaded(RetryLater):
+class NoFreeWorker(RetryLater):
     """No worker was free in time to start the call."""
 
     def __init__(self) -> None:
@@ -75,8 +79,9 @@ ContextFactory = Callable[[], AbstractContextManager[object]]
 ArgumentsT = TypeVarTuple("ArgumentsT")
 
 
-# The part of its timeout that a call can wait. The rest is for the handler and the answer.
-# Otherwise a busy participant would answer each call just after its timeout.
+# The share of its timeout that a call may wait in a queue; the rest is left for the handler and the
+# answer. If a call could wait for its whole timeout, an overloaded participant would start every
+# call at the last moment, and every answer would arrive too late.
 WAITING_SHARE = 0.5
 
 
@@ -95,7 +100,7 @@ class _Database:
 
     def __init__(self) -> None:
         self.running = 0
-        # The last success, or else the start of the first running call.
+        # When a call last succeeded, or when the database last went from idle to busy.
         self.progressed_at = 0.0
         self.lock_waits = LockWaits()
 
@@ -109,7 +114,7 @@ class _Queue:
         # The largest number of calls that a worker takes at once.
         self.size = batch_size if batch_key else 1
         self.running = 0
-        # The last end of a call, or else the start of the first running call.
+        # When a call last ended, or when the queue last went from idle to busy.
         self.progressed_at = 0.0
         self.calls: deque[_QueuedCall] = deque()
         # While it is set, the next batch waits for more calls, unless it is full.
@@ -122,7 +127,8 @@ class _Queue:
         size = min(self.size, len(self.calls))
         if self.batch_key and size > 1:
             free_bytes = self.batch_key.payload_bytes_max
-            # An iterator would fail on a worker's thread when the event loop appends a call.
+            # The calls are read by index, because an iterator over a deque raises an error if
+            # another thread changes the deque.
             for n in range(size):
                 free_bytes -= len(self.calls[n].call.payload)
                 if free_bytes < 0:
@@ -181,14 +187,16 @@ class Scheduler:
         self._tasks: set[asyncio.Task[None]] = set()
         self._databases: defaultdict[str, _Database] = defaultdict(_Database)
         self._stalled: set[_Database] = set()
-        # By database, and batch key or handler. Equally busy queues take turns, in this order.
+        # The key is the database, with the batch key or else the handler. A queue that gets a
+        # worker moves to the end of this dictionary, so that equally busy queues take turns.
         self._queues: dict[tuple[str, Hashable], _Queue] = {}
         # Worker threads take their next individual call themselves, so removals need this lock.
         self._removal = threading.Lock()
         # The results of worker threads, and whether the event loop is about to collect them.
         self._finished: deque[_Finished] = deque()
         self._collect_scheduled = False
-        # For each branch with a queued or running call: its later calls, which wait for that one.
+        # Has an entry for each branch with a queued or running call. The value holds the later
+        # calls of that branch, which wait here until the first one is answered.
         self._branches: dict[Key, deque[_QueuedCall]] = {}
         self._timeout_check: TimerHandle | None = None
         # Running local transactions.
@@ -243,7 +251,10 @@ class Scheduler:
             _notify(queued, retry_of_waiter(call.attempt))
         else:
             self._branches[key] = deque()
-            # On MySQL, a batch with a new waiter would keep its other rows locked for a second.
+            # A call that has had a lock timeout runs alone, so that it cannot make a batch fail.
+            # While locks are contended, all calls on MySQL run alone: its shortest lock timeout is
+            # a second, and a waiting batch would keep the rows of its other calls locked for that
+            # long.
             alone = is_waiter or (now < lock_waits.short_until and self._has_long_lock_waits)
             batch_key = None if alone else self._runner.batch_key(call)
             self._enqueue(queued, batch_key)
@@ -262,7 +273,7 @@ class Scheduler:
         """Return a queued call to the coordinator, because it has waited too long."""
         for other in self._branches.pop(key_of(queued.call)):
             self._add(other)
-        _notify(queued, Overloaded())
+        _notify(queued, NoFreeWorker())
 
     def _enqueue(self, queued: _QueuedCall, batch_key: BatchKey | None) -> None:
         call = queued.call
@@ -275,7 +286,8 @@ class Scheduler:
         self._queues[key].calls.append(queued)
 
     def _schedule_start(self) -> None:
-        # In the next iteration of the loop, so that all calls of one message form one batch.
+        # The start is deferred to the next iteration of the event loop, so that all calls of one
+        # message are queued first and can form one batch.
         if not self._start_scheduled:
             self._start_scheduled = True
             self._loop.call_soon(self._start)
@@ -305,9 +317,11 @@ class Scheduler:
         ready = [(key, queue) for key, queue in self._queues.items() if queue.is_ready()]
         for key, queue in sorted(ready, key=lambda each: each[1].running):
             spare = self._spare_workers if has_stall and not queue.running else 0
-            # A slow server with many databases must not get all connections for each of them.
-            is_waiting = queue.database.running and queue.database in self._stalled
-            if (self._running if is_waiting else busy) < self._runner.workers + spare:
+            # A stalled database that has running calls is compared with all running calls,
+            # including the stalled ones. Otherwise a slow server with many databases would get a
+            # full set of connections for each of them.
+            is_stalled = queue.database.running and queue.database in self._stalled
+            if (self._running if is_stalled else busy) < self._runner.workers + spare:
                 self._queues[key] = self._queues.pop(key)
                 return queue
         return None
@@ -321,11 +335,11 @@ class Scheduler:
             if queued.start_before <= now:
                 self._reject_as_overloaded(queued)
         taken = [queued for queued in first if queued.start_before > now]
-        # Several calls together have a limit of their own.
+        # Only a single call gets its lock timeout here. The fence gives a batch a short one.
         return [self._limit_waits(taken[0], now)] if len(taken) == 1 else taken
 
     def _limit_waits(self, queued: _QueuedCall, now: float) -> _QueuedCall:
-        """Return a starting call with its limit for lock waits, which end before its timeout."""
+        """Return a call with its `lock_wait_ms`, so that a lock wait ends before its timeout."""
         call = queued.call
         remaining_s = queued.start_before - now + call.timeout_ms / 1000 * (1 - WAITING_SHARE)
         limit_ms = self._databases[call.database].lock_waits.limit_ms(call, now, remaining_s)
@@ -363,7 +377,8 @@ class Scheduler:
         """Serve a call, and further calls of its queue until a less busy queue needs a worker."""
         while queued is not None:
             self._finished += self._pass_to_runner([queued], is_batch=False)
-            # A task would pass its context variables on to the next call.
+            # A thread takes its next call itself. An async worker ends instead, because its task
+            # would pass the handler's context variables on to the next call.
             queued = None if self._runner.is_async else self._next_individual(queue)
             if queued is not None and not self._collect_scheduled:
                 self._collect_scheduled = True
@@ -418,9 +433,10 @@ class Scheduler:
         if queue.blocking is batch:
             queue.blocking = None
             may_delay = self._runner.batch_delay and not self._closed
-            # With concurrent transactions, more calls arrive soon.
+            # A batch with calls of several transactions shows concurrent load, so more calls will
+            # arrive soon, and a pause makes the next batch larger.
             if may_delay and len({one.call.xid for one in queued}) > 1:
-                # A long batch shows a high load.
+                # The pause is at most as long as the batch took, so it is short at a low load.
                 delay_s = min(self._loop.time() - started_at, self._runner.batch_delay)
                 queue.delay = self._loop.call_later(delay_s, self._after_delay, queue)
         self._on_results(finished, queue)
@@ -451,7 +467,7 @@ class Scheduler:
                 if not isinstance(result, RetryLater):
                     answer = retry_of_waiter(queued.call.attempt)
             answers += [(answered, answer) for answered in self._release_branch(queued)]
-        # The next calls run while the answers are sent.
+        # The next calls start first, so that they run while the answers are being sent.
         self._start()
         for queued, answer in answers:
             _notify(queued, answer)

@@ -14,16 +14,17 @@ from trypact._participant.calls.scheduler import CALLS_MAX
 from trypact._protocol.send_buffer import SendBuffer
 from trypact.v1 import participant_pb2, transaction_pb2
 
-# Answers wait for the other calls of their message while at least one more becomes ready in each
-# interval, so a slow call delays them by two intervals at most.
+# A finished answer waits for the other calls of its message, so that all are sent together. The
+# wait ends after an interval in which no further answer has become ready, or after
+# `ANSWER_INTERVALS_MAX` intervals. So one slow call delays the others by two intervals at most.
 ANSWER_INTERVAL_S = 0.01
 ANSWER_INTERVALS_MAX = 10
 
 
 _Answer = participant_pb2.CallStreamResponse.Item
 Reply = Callable[[transaction_pb2.Answer], None]
-# Takes a call, its operation and decision, a callback, which is called exactly once, and the call's
-# timeout in milliseconds.
+# The arguments are the call, its operation, the transaction's decision, a callback that receives
+# the answer exactly once, and the call's timeout in milliseconds.
 HandleCall = Callable[[participant_pb2.BranchCall, Operation, int, Reply, int], None]
 
 
@@ -95,7 +96,9 @@ class CallStreamHandler:
         try:
             async for items in self._replies:
                 yield participant_pb2.CallStreamResponse(items=items)
-                # After the yield, so that a coordinator that stops reading also stops being read.
+                # The yield returns only when gRPC has taken the message. Counting the answers after
+                # it gives backpressure: if the coordinator stops reading answers, `_receive` stops
+                # reading calls.
                 self._unsent -= len(items)
                 self._changed.set()
             await reading

@@ -88,7 +88,7 @@ SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
 
 
 class _HealthServicer:
-    """The health service, which reports the checks of a coordinator.
+    """The gRPC health service, which also tells the registration about a coordinator's pings.
 
     A check of SERVICE also reads the fence. A check without a name does not, because liveness
     probes use it, and a restart cannot repair a database.
@@ -130,7 +130,10 @@ class _HealthServicer:
         return health.Response(value=status)
 
     async def _watch(self, request: health.Request, context: RpcContext) -> None:
-        """Send the status and its only change. An open stream would then delay the stop."""
+        """Send the current status, then NOT_SERVING when the server stops, and end the stream.
+
+        The stream must end there, because an open stream would delay the server's shutdown.
+        """
         status = self._status_of(request.value)
         await context.write(health.Response(value=status))
         await self._stopping.wait()
@@ -326,7 +329,8 @@ class ParticipantServer:
         if not has_port:
             return address
         if host in _FAMILY_OF_ALL_ADDRESSES:
-            # Names the instance. The registration replaces it in the endpoint.
+            # A wildcard address cannot name the instance, so the host name does. For the endpoint
+            # that coordinators call, the registration substitutes an address of this machine.
             host = socket.gethostname()
         return f"{host}:{bound}"
 

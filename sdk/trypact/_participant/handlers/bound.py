@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 
 Handler = Callable[..., object]
 
-# A function of a request's type, which receives the valid payload of each Try or message.
+# The name of an optional function on a request's class. It is called with the payload of each Try
+# or delivery that has been decoded successfully.
 ON_NEW_PAYLOAD = "__trypact_on_new_payload__"
 
 
@@ -75,7 +76,11 @@ class BoundHandler:
 
     @cached_property
     def takes_batches(self) -> bool:
-        """Whether it is a batch handler. The mark may follow the registration."""
+        """Whether it is a batch handler.
+
+        This is evaluated at the first call, because the decorator that marks a batch handler may be
+        applied after the handler was registered.
+        """
         return any(map(is_batch_handler, self._declared_by[:1]))
 
     def place_of(self, error: BaseException) -> Place:
@@ -84,7 +89,11 @@ class BoundHandler:
         return raising_place(error, [self._declared_at.module, *modules]) or self._declared_at
 
     def with_no_cancel(self, call: IncomingCall) -> IncomingCall:
-        """Mark the call of an action without a compensation, because its claim stores that."""
+        """Set `no_cancel` on the call if its action has no compensation.
+
+        The fence stores the flag with a pending Try, so that a completer knows that no Cancel will
+        undo it.
+        """
         return call._replace(no_cancel=True) if self._no_cancel else call
 
     def decode(self, claim: Claim, handle: Any) -> Call[object]:
@@ -98,12 +107,17 @@ class BoundHandler:
         return call
 
     def _connection(self, handle: Any) -> "SqlConnection":
-        """Return the local transaction, which only a statement receives as its handle."""
+        """Return the `SqlConnection` of the running call.
+
+        A statement receives it as its handle. A function receives the library's own connection
+        instead, so it is read from the context.
+        """
         return cast("SqlConnection", running_transaction() if self.function else handle)
 
     def argument(self, call: IncomingCall, try_result: bytes = b"") -> Call[object]:
         """Return the handler's argument, without comparing it with the columns of statements."""
-        # Confirm and Cancel have to finish whatever a Try has accepted, even with other `Places`.
+        # Decimal places are checked only in a new payload. A Confirm or Cancel must finish whatever
+        # its Try has accepted, even if a deployment has changed the `Places` since.
         is_new_payload = call.operation in WITH_RESULT
         try:
             request = decode(
@@ -171,17 +185,19 @@ Invoke = Callable[[Sequence[Job], Any], Sequence[object]]
 
 
 def _may_fail_for_good(call: IncomingCall, handle: object) -> bool:
-    """Whether a call may be refused after its handler has succeeded.
+    """Whether an oversized result may become a refusal, instead of an error that is retried.
 
-    The fence keeps the refusal of a Try, which would block a step after the pivot even when its
-    handler is corrected. An external effect is not rolled back, and needs the Cancel of an error.
+    Only a Try that can be cancelled may be refused. The fence stores a Try's refusal forever, so a
+    step after the pivot would stay blocked even after its handler was fixed. The effect of an
+    `ExternalFence` is not rolled back by a refusal, so it needs the Cancel that follows an error.
     """
     return call.operation is Operation.TRY and not call.no_cancel and not isinstance(handle, Effect)
 
 
 def _require_same_result(first: bytes, replayed: bytes) -> None:
     if difference := result_difference(first, replayed):
-        # Unlike an error, this answer has a text over HTTP too. The long delay ends the repair.
+        # This is RetryLater and not an error, because only its text reaches the operator over HTTP
+        # too. The delay is so long that `trypact reconcile` stops instead of retrying.
         raise RetryLater(60, reason=f"{difference}, which was not committed")
 
 

@@ -16,7 +16,7 @@ def invoke_alone(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
     """Run the only call of a local transaction."""
     (job,) = jobs
     if job.handler.takes_batches:
-        (result,) = _call_batch_handler(jobs, handle)
+        (result,) = _invoke_batch_handler(jobs, handle)
     else:
         result = cast("Handler", job.handler.function)(job.call, handle)
     if isinstance(result, HandlerAnswer):
@@ -27,15 +27,16 @@ def invoke_alone(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
 
 def invoke_batch(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
     """Run the calls of one batch handler."""
-    results = _call_batch_handler(jobs, handle)
+    results = _invoke_batch_handler(jobs, handle)
     for result in results:
-        # The batch itself may have caused the error, so the call must run again alone.
+        # This refusal follows a database error that another call of the batch may have caused.
+        # Raising it fails the batch, so that each call runs again alone.
         if isinstance(result, HandlerAnswer) and follows_database_error(result):
             raise result
     return results
 
 
-def _call_batch_handler(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
+def _invoke_batch_handler(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
     calls = [job.call for job in jobs]
     results = cast("Handler", jobs[0].handler.function)(calls, handle)
     subject = f"the batch handler of {calls[0].action} {calls[0].operation}"
@@ -49,7 +50,8 @@ def _call_batch_handler(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
             "for each call, or None"
         )
     if any(call is not job.call for call, job in zip(calls, jobs, strict=True)):
-        # The results may be in either order. The log of a failed batch omits the error's text.
+        # It is now unclear whether the results follow the old or the new order. The problem is
+        # logged here, because the log line of a failed batch omits the error's text.
         problem = f"{subject} reordered its list of calls; use `sorted(enumerate(calls), key=...)`"
         logger.warning(problem)
         raise ParticipantError(problem)

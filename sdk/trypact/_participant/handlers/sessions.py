@@ -54,8 +54,9 @@ def blocking_handler(
         if (session := _open_session(session_type, connection)) is None:
             return call(*arguments)
         result = call(*others, session)
-        # Before the result is encoded, which may be an entity with generated values. A refusal
-        # needs no flush, and the changes of its call may violate a constraint.
+        # The session is flushed before the result is encoded, because the result may be an entity
+        # whose values the database generates. It is not flushed if all calls were refused: their
+        # changes are rolled back anyway, and might violate a constraint.
         if not all(_refusals(result)) and (sessions := running_sessions()):
             sessions.commit()
         return result
@@ -64,7 +65,10 @@ def blocking_handler(
 
 
 def _invoke_or_abandon_sessions(function: Callable[..., object], *arguments: object) -> object:
-    """Call a function, and deny its sessions to its tasks if it fails or refuses any call."""
+    """Invoke a handler. If it fails or refuses a call, its tasks may no longer use its session.
+
+    Tasks that the handler has started could otherwise continue to write after the rollback.
+    """
     try:
         result = function(*arguments)
     except BaseException:

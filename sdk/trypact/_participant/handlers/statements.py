@@ -21,18 +21,25 @@ if TYPE_CHECKING:
     from trypact._participant.sql.execution import Execution
     from trypact.fence._sql.fence import SqlFence
 
-# A batch of statements keeps its locks for as long as all lines of its calls take. The size of the
-# payloads is a measure of these lines that needs no decoding.
+# The payload limit of a batch of statements. A batch holds its locks until its last statement has
+# run, and a call has one statement for each of its lines, such as the items of an order. The
+# payload size estimates the number of lines without decoding the call.
 STATEMENT_PAYLOAD_BYTES_MAX = 16 * 1024
-# A batch of orders has to outwait a similar batch of another instance, which needs the same popular
-# rows. So it waits 1 ms for this many bytes, which are about one line; see decision 0060.
+# A batch may wait for a similar batch of another instance that has locked the same popular rows,
+# and that batch takes longer the more lines it has. So the lock timeout grows by 1 ms for this many
+# payload bytes, which are about one line; see decision 0060.
 _BYTES_PER_LOCK_WAIT_MS = 16
 
 
 def with_effect(handler: BoundHandler, call: IncomingCall) -> IncomingCall:
-    """Add the record of a Try, so that the claim stores it without a further statement."""
+    """Attach the `effect` that a Try will record in its fence row.
+
+    The effect is known before the statement runs, so the claim can write it, which saves a second
+    write of the row.
+    """
     if call.operation is Operation.TRY and handler.sql and handler.sql.records_effect:
-        # An invalid request fails again after the claim, where it affects no other call.
+        # An error is ignored here, where it would fail the whole batch. The same error occurs again
+        # after the claim, and then affects only this call.
         with suppress(Exception):
             decoded = handler.argument(call)
             return call._replace(effect=handler.sql.effect(decoded), decoded=decoded)
@@ -66,7 +73,7 @@ def invoke_alone(jobs: Sequence[Job], transaction: "SqlTransaction") -> Sequence
     """Run the only call of a local transaction."""
     (job,) = jobs
     execution = _execution_of(job, transaction)
-    result = execution.run(transaction)
+    result = execution.send_alone(transaction)
     execution.check_deferred(transaction)
     return [result]
 

@@ -29,7 +29,7 @@ from trypact._participant.calls.answers import to_wire
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.calls.fence_service import FenceService
 from trypact._participant.calls.runner import Runner
-from trypact._participant.calls.scheduler import CALLS_MAX, ContextFactory, Overloaded, Scheduler
+from trypact._participant.calls.scheduler import CALLS_MAX, ContextFactory, NoFreeWorker, Scheduler
 from trypact._participant.handlers.actions import HandlerNotFound
 from trypact._participant.http.json_calls import (
     NotACall,
@@ -132,7 +132,7 @@ class MountedParticipant:
                 response.set_exception(error)
 
         if len(self._unanswered) >= CALLS_MAX:
-            respond(Overloaded())
+            respond(NoFreeWorker())
             return
         self._serve_on(loop)
         self._unanswered.add(response)

@@ -33,7 +33,7 @@ class UnprovenRefusal(Refuse):
 
 
 class Run(NamedTuple):
-    """One statement with its values."""
+    """One SQL statement with its parameter values. A call has one for each of its lines."""
 
     # The table and the values of its key; equal for the runs that change the same row.
     lock_order: tuple[object, ...]
@@ -51,7 +51,11 @@ class Run(NamedTuple):
 
 
 class Plan(ABC):
-    """One operation of a statement or a counter in one database. It judges its runs' results."""
+    """The SQL for one operation of a statement handler or a counter, in one database.
+
+    A plan also interprets the result of each `Run`: it either accepts the result, or supplies the
+    refusal.
+    """
 
     # Whether its result may depend on `now()`, which the calls of a batch share.
     reads_clock = False
@@ -88,11 +92,14 @@ class Execution(NamedTuple):
 
     @classmethod
     def in_lock_order(cls, plan: Plan, call: Call[object], runs: Iterable[Run]) -> "Execution":
-        """Sort the runs. If the application locks rows in this order too, nothing deadlocks."""
+        """Sort the runs by the rows that they lock, so that concurrent calls cannot deadlock.
+
+        The application's own transactions are safe too if they lock rows in the same order.
+        """
         return cls(plan, call, sorted(runs, key=_LOCK_ORDER))
 
-    def run(self, connection: SqlConnection) -> Returned:
-        """Run the call by itself. After a Refuse, the caller has to roll back."""
+    def send_alone(self, connection: SqlConnection) -> Returned:
+        """Send the call's statements outside of a batch. After a Refuse, the caller has to roll back."""
         return self.finish((send(connection, [run])[0] for run in self.runs), connection)
 
     def finish(self, results: Iterable[Result], connection: SqlConnection) -> Returned:
@@ -145,7 +152,7 @@ def send(
 
 
 def lock_order(table: str, key: Iterable[object], backend: Backend) -> tuple[object, ...]:
-    """Return the place of a row in the order of locks. Any two places can be compared."""
+    """Return the sort key of a row for locking. Keys of different types can be compared."""
     return table, *[_sort_key(value, backend) for value in key]
 
 

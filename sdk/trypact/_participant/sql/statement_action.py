@@ -72,7 +72,7 @@ class Statement:
         # The caller may catch the refusal, and commit.
         transaction.send(_SAVEPOINT)
         try:
-            result = execution.run(transaction)
+            result = execution.send_alone(transaction)
         except Refuse:
             transaction.send(f"ROLLBACK TO {_SAVEPOINT}")
             raise

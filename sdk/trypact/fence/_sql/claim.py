@@ -23,8 +23,8 @@ the claim has recorded an outcome:
     any              any other         the stored row, at another time       the stored row
 
 In the last case the claim adds a microsecond to `updated_at`, because Galera detects a conflict
-between nodes only in a changed row. It adds two if one would give the time of the claim: a repeated
-Try would otherwise be taken for the first one, and reserve again.
+between nodes only in a changed row. If that would equal the time of the claim, it adds two. A
+duplicate Try would otherwise look like the first one, and reserve again.
 """
 
 import json
@@ -46,10 +46,10 @@ from trypact.fence._rules import (
     Key,
     Row,
     Status,
-    complete_row,
     decode_row,
     key_of,
     new_row,
+    to_fence_row,
 )
 
 ResultT = TypeVar("ResultT")
@@ -126,7 +126,7 @@ class SqlRows:
                 self._transaction.execute(self._sql.delete, {"xid": key[0], "branch_id": key[1]})
             elif row != self._written[key]:
                 self._written[key] = row
-                changed.append(complete_row(key, row, now_us))
+                changed.append(to_fence_row(key, row, now_us))
         if changed:
             self._transaction.send(*self._sql.store(list(map(self._storable, changed))))
 
@@ -147,7 +147,7 @@ class SqlRows:
 
 def _claiming_row(call: IncomingCall, now_us: int) -> FenceRow:
     """Return the row that the claim inserts if the branch has none."""
-    row = complete_row(key_of(call), new_row(call), now_us, call.not_after_us)
+    row = to_fence_row(key_of(call), new_row(call), now_us, call.not_after_us)
     return row if call.operation in WITH_RESULT else row._replace(reason=_WITHOUT_TRY)
 
 
@@ -203,7 +203,8 @@ class PostgresUpserts(Upserts):
             " CAST(r -> 7 AS bigint), CAST(r -> 8 AS bigint), CAST(r -> 9 AS bigint)"
             " FROM jsonb_array_elements(CAST(CAST(:rows AS text) AS jsonb)) AS r"
         )
-        # PostgreSQL evaluates this condition first, so it limits the whole transaction.
+        # The WHERE clause sets the transaction's timeouts as a side effect, which saves a round
+        # trip. PostgreSQL evaluates it before the insert, so they already apply to the claim.
         limits = f"(SELECT {at_most('lock_timeout', ':lock_ms')} || {limit_silence(':idle_ms')})"
         claim = f"WHERE {limits} IS NOT NULL {_ON_CONFLICT} {_CLAIM_EXISTING} RETURNING {_RETURNED}"
         insert = f"INSERT INTO {table} AS f ({_COLUMNS}) SELECT"
@@ -239,7 +240,8 @@ class MysqlUpserts(Upserts):
     def claim(
         self, transaction: SqlTransaction, rows: Sequence[FenceRow], limits: TimeLimits | None
     ) -> Sequence[_Returned]:
-        # An updated row counts twice.
+        # MySQL counts an inserted row once and an updated row twice. If the count equals the number
+        # of rows, all of them are new, and need not be read.
         if transaction.send(*self._upsert(rows, _CLAIM_EXISTING)).changed == len(rows):
             return [(*row[:7], row.updated_at) for row in rows]
         marks, keys = _values([row[:2] for row in rows], self._mark)

@@ -41,8 +41,10 @@ _UPDATE = (
     f" AND status = '{Status.TRIED}' AND {{effect}} IN ('', reason) AND {{is_answered}}"
     f" AND NOT starts_with(reason, '{rules.SKIPPED_PREFIX}')"
 )
-# Returns the number of changed rows. The function in FROM runs first, so its limit applies to both
-# parts. SQL cannot raise an error, but a cast can.
+# Returns the number of rows that the user's statement has changed. The function in FROM sets the
+# lock timeout; it runs first, so the timeout applies to both parts. If the shortcut does not apply,
+# everything must be rolled back. Plain SQL cannot raise an error, so the statement casts a message
+# to an integer, which fails.
 _STATEMENT = """WITH trypact_changed AS (
 {statement}
 {returning}), trypact_row AS ({fence} RETURNING 1)
@@ -97,7 +99,9 @@ def run_in_one_round_trip(
             changed = connection.send(text, parameters).rows[0][0]
         except Exception as error:
             if may_be_outdated(error):
-                # No transaction is open, but only this makes psycopg prepare the statement again.
+                # A schema change may have invalidated psycopg's prepared statement. psycopg forgets
+                # its prepared statements at a ROLLBACK, so one is sent although no transaction is
+                # open.
                 connection.send("ROLLBACK")
             raise
     if changed:
@@ -124,7 +128,8 @@ def _combine(
         name: f"CAST({f'%(trypact_{name})s' if named else f'${number}'} AS {_TYPES[name]})"
         for number, name in enumerate(names, parameters + 1)
     }
-    # A refusal without a reason leaves no row, because the handler has to find its cause.
+    # If the reason for a refusal is not known in advance, a statement that changes nothing must
+    # leave no fence row. The call then takes the usual path, which finds the reason.
     marks["is_answered"] = "true" if has_reason else _CHANGED
     text = _STATEMENT.format(
         statement=sql,

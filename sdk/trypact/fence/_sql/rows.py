@@ -29,7 +29,8 @@ from trypact.fence._sql.claim import UPSERTS, SqlRows
 from trypact.fence._sql.table import MARKER_XID, Statements, key_values
 from trypact.fence._store import HandleT, Work
 
-# One page of changed rows scans so many keys, and returns so many rows.
+# The limits for one page of an inspection: the keys that are scanned, and the changed rows that are
+# returned.
 SCANNED_ROWS_MAX = 10_000
 LISTED_ROWS_MAX = 1_000
 # A batch handler that also writes through a connection of its own can wait for a row that its batch
@@ -53,7 +54,8 @@ class FenceTable(Generic[HandleT]):
         self.name = table_name(table, database.dialect, database.schemas)
         self.sql = Statements(table, self._dialect)
         self._upserts = UPSERTS[self._dialect](self.name, database)
-        # Last, because other threads then use the statements.
+        # This is assigned last, because other threads take it as the sign that the statements above
+        # are ready.
         self._has_schema = bool(dict(database.schemas).get(table.schema, table.schema))
 
     @contextmanager
@@ -169,9 +171,10 @@ class FenceTable(Generic[HandleT]):
 
         Returns None if the caller has to run the transaction. The statements have no parameters.
 
-        A service with less than one call per second reads its id for each call, which otherwise
-        takes four round trips. A query in autocommit mode would also suit other drivers, but it has
-        the database's default isolation level, and a proxy may send it to a replica.
+        A service that gets less than one call per second reads its fence id for each call, which
+        takes four round trips without the pipeline. A query in autocommit mode would be as fast and
+        work with every driver, but it would run at the database's default isolation level, and a
+        proxy might send it to a replica.
         """
         if not (self._may_pipeline and self._has_schema) or self.database.has_begin_hooks:
             return None

@@ -276,7 +276,7 @@ async def other_coordinator(scene: Scene) -> Work:
 
     async def forwarded_request() -> None:
         tx = starting.transaction("order")
-        await starting._run(tx._ensure_begun())
+        await starting._perform_requests(tx._ensure_begun())
         assert (await asking.get(tx.xid)).decision is trypact.Decision.UNDECIDED
 
     return forwarded_request
