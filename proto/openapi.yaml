@@ -417,7 +417,7 @@ webhooks:
               example: {refused: over_limit}
         "429": {$ref: "#/components/responses/NotRun"}
         "500":
-          description: Failed. The coordinator repeats the call.
+          description: Failed. The coordinator retries the call.
           content:
             application/json:
               schema:
@@ -448,7 +448,7 @@ webhooks:
               example: {error: handler_failed, exception: KeyError}
         "503": {$ref: "#/components/responses/NotRun"}
         default:
-          description: The outcome is unknown, so the coordinator repeats the call.
+          description: The outcome is unknown, so the coordinator retries the call.
   inspect:
     post:
       operationId: inspectParticipant
@@ -583,7 +583,7 @@ components:
       name: xid
       in: path
       required: true
-      description: Chosen by the initiator. A repeated request must have the same xid.
+      description: Chosen by the initiator. A retried request must have the same xid.
       schema: {type: string, pattern: "^[!-~]+$", minLength: 1, maxLength: 128}
       example: t-1
     branch_id:
@@ -615,7 +615,7 @@ components:
 
   headers:
     Retry-After:
-      description: The seconds after which to repeat the request.
+      description: The seconds after which to retry the request.
       schema: {type: integer, minimum: 0}
 
   responses:
@@ -642,7 +642,7 @@ components:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
     Overloaded:
-      description: The request had no effect. Repeat it.
+      description: The request had no effect. Retry it.
       headers:
         Retry-After: {$ref: "#/components/headers/Retry-After"}
       content:
@@ -650,7 +650,7 @@ components:
           schema: {$ref: "#/components/schemas/Problem"}
     Unavailable:
       description: >
-        With Retry-After, the outcome is unknown; repeat the request. Without it, the transaction is
+        With Retry-After, the outcome is unknown; retry the request. Without it, the transaction is
         cancelled because a participant has failed.
       headers:
         Retry-After: {$ref: "#/components/headers/Retry-After"}
@@ -877,7 +877,7 @@ components:
         attempt: {type: integer, minimum: 1}
         timeout_ms:
           type: integer
-          description: How long the coordinator waits for the answer before it repeats the call.
+          description: How long the coordinator waits for the answer before it retries the call.
         not_after:
           type: [string, "null"]
           format: date-time
@@ -896,7 +896,7 @@ components:
         fence_id: {$ref: "#/components/schemas/ExpectedFence"}
         replay:
           type: object
-          description: Present if `trypact reconcile` repeats an operation that the fence has lost.
+          description: Present if `trypact reconcile` replays an operation that the fence has lost.
           properties:
             result:
               type: string
@@ -1096,7 +1096,7 @@ components:
       description: The name of one of the participant's databases, if it has several.
     DatabaseChosen:
       type: object
-      description: Nothing has run. The coordinator repeats the call with this database.
+      description: Nothing has run. The coordinator retries the call with this database.
       additionalProperties: false
       required: [database]
       properties:

@@ -31,7 +31,7 @@ _RESPONSE_BYTES_MAX = 64 * 1024 * 1024
 _HEALTH_TIMEOUT_S = 2.0
 # Further asynchronous calls wait for a thread. The console's overview needs seven.
 _THREADS_MAX = 64
-# Commands with many requests repeat each one after transient errors, as during a failover.
+# Commands with many requests retry each one after transient errors, as during a failover.
 ATTEMPTS_MAX = 10
 RETRY_AFTER_S = 1.0
 
@@ -94,7 +94,7 @@ class AdminClient:
         """Call the method that takes this type of request. Raises AdminApiError.
 
         A request without a response may have had its effect, such as a new token, so only an
-        idempotent request is repeated at the other addresses. After a timeout it is not repeated
+        idempotent request is retried at the other addresses. After a timeout it is not retried
         either, because it has used its time.
         """
         *others, last = self._channels if is_idempotent else self._channels[:1]

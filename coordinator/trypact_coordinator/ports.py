@@ -45,12 +45,12 @@ class WriteStatus(Enum):
     CONFLICT = 2
     # The record is invalid (a constraint, a bad value). Other records of its batch are written.
     REJECTED = 3
-    # Another session has locked the row. The result is unknown until the same write is repeated.
+    # Another session has locked the row. The result is unknown until the same write is retried.
     LOCKED = 4
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
-    """A record to write, with an id that identifies the write when it is repeated."""
+    """A record to write, with an id that identifies the write when it is retried."""
 
     record: Record
     # Unique within an epoch.
@@ -674,7 +674,7 @@ class Journal(Protocol):
 
         An xid occurs at most once in a batch, and never in two concurrent batches. APPLIED records
         survive a crash of the coordinator. If the reply to a commit is lost, the same
-        compare-and-set is repeated; a write that was applied is recognised by (xid, version,
+        compare-and-set is retried; a write that was applied is recognised by (xid, version,
         epoch, write id). The audit entry of a record is written only if the record is.
 
         Raises OwnershipLost without a lease, and JournalUnavailable when the result is unknown:

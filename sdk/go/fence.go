@@ -243,8 +243,8 @@ func (f *fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
 	return err
 }
 
-// checkCommit repeats a routine in a new transaction, and returns what it finds stored. Each commit
-// needs this, because a function that drops the commit's error works until a commit fails.
+// checkCommit calls a routine again in a new transaction, and returns what it finds stored. Each
+// commit needs this, because a function that drops the commit's error works until a commit fails.
 func (f *fence[Tx]) checkCommit(
 	ctx context.Context, call Envelope, routine string, args ...any,
 ) (stored string, err error) {

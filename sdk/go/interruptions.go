@@ -37,8 +37,8 @@ type handlerRuns struct {
 	extendedLimit time.Duration
 }
 
-// repeat calls attempt until the handler's answer is beyond doubt, or the call has failed.
-func (r *handlerRuns) repeat(attempt func() error) error {
+// retry calls attempt until the handler's answer is beyond doubt, or the call has failed.
+func (r *handlerRuns) retry(attempt func() error) error {
 	defer func() {
 		if r.extendedLimit > 0 {
 			r.extension.Unlock()

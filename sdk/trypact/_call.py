@@ -1,7 +1,7 @@
 """The argument of handlers, and their answers.
 
 A fence stores bytes. Almost always these are the result itself. The result of a reservation that
-expires is framed with its expiry, so that a repeated call returns the same one.
+expires is framed with its expiry, so that a duplicate call returns the same one.
 """
 
 import math

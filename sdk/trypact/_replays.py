@@ -93,6 +93,6 @@ def forbid_replay(step: str) -> None:
     run = _run.get()
     if run.is_replay and not run.has_ended:
         raise ParticipantError(
-            f"the handler {step}, so a replay would not repeat its first run; correct the branch "
-            "by hand"
+            f"the handler {step}, so a replay would not reproduce its first run; correct the "
+            "branch by hand"
         )

@@ -42,13 +42,13 @@ async def test_callback_is_repeated_until_it_is_accepted(
     merchant.rejects = 2
     await merchant.pay(api.name, "17_1", 11_200)
     assert len(merchant.callbacks) == 3
-    assert merchant.clock.sleeps == list(api.repeat_after_s[:2])
+    assert merchant.clock.sleeps == list(api.retry_after_s[:2])
 
 
 async def test_callback_ends_after_its_last_repetition(merchant: Merchant) -> None:
     merchant.rejects = 100
     await merchant.pay("alipay", "17_1", 11_200)
-    assert len(merchant.callbacks) == 1 + len(Alipay.repeat_after_s)
+    assert len(merchant.callbacks) == 1 + len(Alipay.retry_after_s)
 
 
 @pytest.mark.parametrize(

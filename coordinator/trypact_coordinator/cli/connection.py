@@ -70,12 +70,12 @@ def call_with_retries(
     client: AdminClient,
     request: Any,
     error_message: str,
-    repeats: Callable[[Any], bool] = lambda _: False,
+    needs_retry: Callable[[Any], bool] = lambda _: False,
 ) -> Any:
-    """Send an idempotent request; repeat it after transient errors, or if `repeats(response)`."""
+    """Send an idempotent request; retry it after transient errors, and if `needs_retry`."""
     for _ in range(ATTEMPTS_MAX - 1):
         response = poll(client, request, error_message)
-        if response is not None and not repeats(response):
+        if response is not None and not needs_retry(response):
             return response
         time.sleep(RETRY_AFTER_S)  # noqa: TID251
     return call(client, request, error_message)

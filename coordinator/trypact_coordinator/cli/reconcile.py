@@ -254,12 +254,12 @@ class _Run:
         return [each.name for each in listed]
 
     def _call(self, request: Any, subject: str, parts: Callable[[Any], Sequence[Any]]) -> Any:
-        """Send a request, and repeat it while a part of its response has a transient error."""
+        """Send a request, and retry it while a part of its response has a transient error."""
 
-        def repeats(response: Any) -> bool:
+        def needs_retry(response: Any) -> bool:
             return any(part.is_transient for part in parts(response))
 
-        return call_with_retries(self._client, request, f"the {subject} is incomplete", repeats)
+        return call_with_retries(self._client, request, f"the {subject} is incomplete", needs_retry)
 
     def _pages(self, **fields: Any) -> Iterator[Any]:
         request = admin_pb2.CompareFencesRequest(**fields)
@@ -330,7 +330,7 @@ class _Run:
         """Replay a page of one fence; return the results of its first operations."""
         request = admin_pb2.ReplayOperationsRequest(items=page, **signed)
         results = self._call(request, "repair", lambda response: response.results[:1]).results
-        # A later operation with a transient error begins the next page, and is repeated there.
+        # A later operation with a transient error begins the next page, and is retried there.
         return [each for each in results if not each.is_transient] or list(results)
 
     def _record(self, unit: str, xid: str, result: Any) -> None:

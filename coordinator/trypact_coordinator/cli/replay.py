@@ -2,7 +2,7 @@
 
 The journal has the order of the acknowledgements, and not that of the commits. If the answer to a
 credit was lost, a debit that has spent its money is acknowledged first. The replay of that debit is
-refused, so it is postponed, and repeated after later operations.
+refused, so it is postponed, and retried after later operations.
 """
 
 from collections import Counter, deque
@@ -52,7 +52,7 @@ class Replayer:
         self._retries_in_a_row: Counter[str] = Counter()
 
     def run(self, operations: Sequence[LostOperation]) -> None:
-        """Replay operations in order, and repeat postponed operations while any succeeds."""
+        """Replay operations in order, and retry postponed operations while any succeeds."""
         remaining = iter(operations)
         postponed: list[LostOperation] = []
         # Short rounds keep a postponed operation near its place. They grow with the number of

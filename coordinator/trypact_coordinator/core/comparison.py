@@ -1,4 +1,4 @@
-"""The form in which the branches of a repeated request are compared with the stored branches.
+"""The form in which the branches of a duplicate request are compared with the stored branches.
 
 A payload keeps the scale of its numbers, but `19.90` and `19.9` are the same request. The form must
 not change, because the stored fingerprints of requests over HTTP cover it. It takes about 0.4 s for

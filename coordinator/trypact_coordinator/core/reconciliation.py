@@ -168,7 +168,7 @@ def _contradicts(tx: Transaction, branch: Branch, fence: FenceStatus) -> bool:
     if branch.role is Role.RETRIABLE and fence is _F.REFUSED and branch.state is _B.CONFIRMED:
         return True
     if branch.role is Role.PIVOT and branch.state is _B.REFUSED and fence is _F.TRY_PENDING:
-        # No Cancel undoes its writes, and no replay can repeat the writes of its completer.
+        # No Cancel undoes its writes, and no replay can restore the writes of its completer.
         return True
     if branch.state is _B.NOT_NEEDED:
         return fence is not _F.MISSING
@@ -359,7 +359,7 @@ def _recover_decision(draft: Draft, results: Mapping[str, bytes]) -> None:
         if branch.spec.share_result and branch.spec.id in results:
             draft.branches[index] = replace(branch, result=results[branch.spec.id])
         elif lacks_result(branch, branch.fence, is_confirmed) and branch.spec.id not in results:
-            # The next inspection repeats the Try.
+            # The next inspection replays the Try.
             verdict = Doubt.NOT_INSPECTED
         elif branch.spec.share_result and branch.fence is None and not branch.tried:
             # The unread fence may have a result that the Cancel of a later step needs.
@@ -422,7 +422,7 @@ def has_stuck_call(tx: Transaction) -> bool:
 def pause_if_stuck(draft: Draft) -> None:
     """Stop the retries of a stuck branch, because the journal may have lost its skip.
 
-    After a skip in the journal only, the next call would repeat the correction by hand.
+    After a skip in the journal only, the next call would duplicate the manual correction.
     """
     # Even if it is paused already, because this entry changes the advice for a resume.
     if has_stuck_call(draft.tx):

@@ -1,7 +1,7 @@
 """Expansion of a message to a topic into one message for each subscriber.
 
 Topics are expanded once, at admission. Later subscribers receive the messages of later
-transactions. The fingerprint covers the message as it was submitted, so a repeated request matches
+transactions. The fingerprint covers the message as it was submitted, so a duplicate request matches
 even if the subscribers have changed.
 """
 

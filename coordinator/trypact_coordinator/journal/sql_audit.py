@@ -88,7 +88,7 @@ def entries_to_write(
         rows: the records with an entry.
         statuses: their results, by xid.
         stored_before: the writes that were stored before this commit, as (xid, version, epoch,
-            write id). The entry of a repeated write exists already.
+            write id). The entry of a retried write exists already.
     """
     return [
         row.audit

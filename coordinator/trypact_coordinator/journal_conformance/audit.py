@@ -57,7 +57,7 @@ async def test_command_is_written_with_its_audit_entry(journal: Journal) -> None
     batch = [write(pause(first)), write(created("c")), write(pause(second))]
 
     assert (await journal.append(batch)).statuses == (APPLIED,) * 3
-    # A repeated batch, after a lost reply, adds no rows.
+    # A retried batch, after a lost reply, adds no rows.
     assert (await journal.append(batch)).statuses == (APPLIED,) * 3
 
     rows = await journal.audit.find(AuditQuery(), END, 100)

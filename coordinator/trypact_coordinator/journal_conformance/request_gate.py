@@ -12,7 +12,7 @@ _CHUNK_BYTES = 1 << 16
 class HeldRequest:
     """A request that reaches the server only after `released` is set.
 
-    Later requests on all connections wait too, so that a repetition cannot overtake it.
+    Later requests on all connections wait too, so that a retry cannot overtake it.
     """
 
     def __init__(self, number: int) -> None:

@@ -1,6 +1,6 @@
 """Converts the requests to a fence and their answers, for gRPC and for HTTP.
 
-The coordinator repeats the operations of a branch that has no row. So an answer that is invalid in
+The coordinator replays the operations of a branch that has no row. So an answer that is invalid in
 any part becomes Unknown, and never a page with fewer rows.
 """
 
@@ -138,7 +138,7 @@ def _fields(request: FenceRequest[Any]) -> dict[str, Any]:
 
 
 def headers_of(body: bytes, keys: Iterable[bytes], now_s: float) -> dict[str, str]:
-    """Return the headers of a request. Its id is new, so that no gateway repeats an old answer."""
+    """Return the headers of a request. Its id is new, so that no gateway answers from a cache."""
     headers = signed_headers(keys, secrets.token_hex(16), int(now_s), body)
     return {**headers, "content-type": http_wire.JSON}
 

@@ -126,7 +126,7 @@ class Batches:
     def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
         """Send a call, in a batch if possible."""
         handler = self._handlers.get(_handler_key(call, endpoint)) if self._handlers else None
-        # A repeated call would probably fail again, and roll back another batch.
+        # A retried call would probably fail again, and roll back another batch.
         if handler is None or handler.calls_max == 1 or call.attempt > 1 or call.is_replay:
             self._send_alone(call, endpoint, done)
             return

@@ -372,7 +372,7 @@ def _parse(content_type: str, body: bytes) -> _Answer | str:
         text = body.decode()
         if "\\u" in text:
             # JavaScript writes half of a pair if a string was cut within an emoji. msgspec would
-            # reject it, and the fence would repeat this answer for ever.
+            # reject it, and the fence would return this stored answer forever.
             text = _ESCAPE.sub(lambda escape: escape[1] or r"\ufffd", text)
         return _decode_answer(text)
     except msgspec.ValidationError:

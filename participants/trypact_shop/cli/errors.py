@@ -81,14 +81,14 @@ def from_rpc_error(
     if status == "ALREADY_EXISTS":
         return Failure(what, details, "Use another id for other content.", CONFLICT)
     # The response may have been lost after the request took effect.
-    repeat = f"It may have taken effect: retry it with the request id {request_id!r}."
+    retry = f"It may have taken effect: retry it with the request id {request_id!r}."
     if status == "UNAVAILABLE" and _is_of_the_shop(call):
         check = "Check whether the command took effect before you run it again."
-        return Failure(what, details, repeat if request_id else check)
+        return Failure(what, details, retry if request_id else check)
     if status in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
         start = "Start the shop with `trypact shop up`, or set its address in the environment."
         why = f"{participant} does not respond at {endpoint}"
-        return Failure(what, why, f"{repeat} {start}" if request_id else start)
+        return Failure(what, why, f"{retry} {start}" if request_id else start)
     return Failure(what, f"{status}: {details}", f"See the log of {participant}.")
 
 

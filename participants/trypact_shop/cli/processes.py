@@ -48,7 +48,7 @@ from trypact_shop.runtime.process.options import coordinator_option, data_option
 _PAGES = {"shop": "storefront", "gateway": "gateway"}
 # How long `up` looks for the coordinator, in seconds.
 _COORDINATOR_TIMEOUT_S = 2.0
-# The gateway repeats a callback after 2 s instead of 4 minutes.
+# The gateway retries a callback after 2 s instead of 4 minutes.
 _GATEWAY_SPEED = 120
 _BUYERS = 8
 # The time in seconds between queries for lost callbacks.

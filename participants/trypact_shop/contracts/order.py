@@ -25,7 +25,7 @@ from trypact_shop.contracts.validation import (
 )
 from trypact_shop.contracts.warehouse import Contents
 
-# The code of a refusal after which the caller reads the order again, and repeats its request.
+# The code of a refusal after which the caller reads the order again, and retries its request.
 ORDER_CHANGED = "order_changed"
 # The optional parts of an address, in the order in which they follow the street.
 ADDRESS_PARTS = ("town", "district", "city", "province", "postcode")

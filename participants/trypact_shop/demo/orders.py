@@ -82,7 +82,7 @@ def simple(
 
 
 def place(cluster: ShopCluster, request: order_pb2.SubmitOrderRequest) -> order_pb2.Order:
-    """Place an order; repeat the same request while its outcome is unknown.
+    """Place an order; retry the same request while its outcome is unknown.
 
     Raises DemoFailed if there is no answer in time, and grpc.RpcError for any other status.
     """

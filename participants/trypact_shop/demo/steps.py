@@ -224,7 +224,7 @@ class Demo:
         self._show.crash(f"member was killed (kill -9); {backlog.waiting(broker)} events wait")
         backlog.rewind(broker)
         waiting = backlog.waiting(broker)
-        self._show.crash(f"Redis also repeats all earlier events: {waiting} events wait")
+        self._show.crash(f"Redis also redelivers all earlier events: {waiting} events wait")
         started_at = time.monotonic()
         member.start(cluster.environment())
         added = counted() - before

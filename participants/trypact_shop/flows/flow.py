@@ -1,4 +1,4 @@
-"""The base class of flows, which runs a flow as a global transaction and repeats it safely."""
+"""The base class of flows, which runs a flow as a global transaction and retries it safely."""
 
 import hashlib
 from abc import ABC, abstractmethod
@@ -61,7 +61,7 @@ class Flow(ABC):
 
     @abstractmethod
     def branches(self) -> list[trypact.Branch]:
-        """Return the branches. They must not change when the flow is repeated."""
+        """Return the branches. They must not change when the flow is retried."""
 
     def sms(self, event: str = "") -> trypact.Branch:
         """Return the branch that notifies the buyer of this flow, or of a more specific event."""
@@ -90,7 +90,7 @@ class Flow(ABC):
     async def begin(self, client: trypact.Client) -> str:
         """Start the flow without waiting for its outcome; return the xid for `wait_for_flow`.
 
-        A repeated call starts another transaction only after the last one was cancelled and has
+        A retried call starts another transaction only after the last one was cancelled and has
         settled.
 
         Raises TrypactErrors if it is unknown whether the flow was started.

@@ -36,7 +36,7 @@ class Alipay(Api):
     """The API, whose single route receives all methods."""
 
     name = "alipay"
-    repeat_after_s = (240, 600, 600, 3_600, 7_200, 21_600, 54_000)
+    retry_after_s = (240, 600, 600, 3_600, 7_200, 21_600, 54_000)
 
     def __post_init__(self) -> None:
         self.routes = [Route("/gateway.do", self._serve, methods=["GET", "POST"])]
@@ -68,7 +68,7 @@ class Alipay(Api):
         return {"Content-Type": "application/x-www-form-urlencoded; charset=utf-8"}, urlencode(form)
 
     def is_accepted(self, response: httpx.Response) -> bool:
-        """Whether the merchant's answer ends the repetition of a callback."""
+        """Whether the merchant's answer ends the retries of a callback."""
         return response.text == "success"
 
     async def _serve(self, request: Request) -> Response:

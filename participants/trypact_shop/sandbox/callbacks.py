@@ -1,4 +1,4 @@
-"""Sends the callbacks of paid trades, with repetitions and injected faults."""
+"""Sends the callbacks of paid trades, with retries and injected faults."""
 
 import asyncio
 import logging
@@ -49,7 +49,7 @@ class Api(ABC):
     # Returns seconds since 1970.
     _now: Callable[[], float]
     # Time between callbacks until one is accepted, in seconds.
-    repeat_after_s: ClassVar[tuple[int, ...]]
+    retry_after_s: ClassVar[tuple[int, ...]]
 
     @abstractmethod
     def callback(self, trade: Trade, forged: bool) -> tuple[dict[str, str], str]:
@@ -57,7 +57,7 @@ class Api(ABC):
 
     @abstractmethod
     def is_accepted(self, response: httpx.Response) -> bool:
-        """Whether the merchant's answer ends the repetition."""
+        """Whether the merchant's answer ends the retries."""
 
 
 class Callbacks:
@@ -73,11 +73,11 @@ class Callbacks:
         self._apis = apis
         self._clock = clock
         self._http = http
-        # A task for each callback that is sent, or repeated later.
+        # A task for each callback that is sent, or retried later.
         self.sending: set[asyncio.Task[None]] = set()
 
     def start(self, trade: Trade, fault: CallbackFault) -> None:
-        """Send callbacks until one is accepted, or the last repetition is over."""
+        """Send callbacks until one is accepted, or the last retry is over."""
         task = asyncio.create_task(self._repeat(trade, fault))
         self.sending.add(task)
         task.add_done_callback(self.sending.discard)
@@ -93,7 +93,7 @@ class Callbacks:
             return
         if fault == CallbackFault.LATE:
             await self._clock.sleep(LATE_S)
-        for pause in (*self._apis[trade.gateway].repeat_after_s, 0):
+        for pause in (*self._apis[trade.gateway].retry_after_s, 0):
             copies = 2 if fault == CallbackFault.TWICE else 1
             forged = fault == CallbackFault.FORGED
             answers = await asyncio.gather(*(self.send(trade, forged) for _ in range(copies)))

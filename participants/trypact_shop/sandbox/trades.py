@@ -26,7 +26,7 @@ class RefundResult(Enum):
 
     PAID = auto()
     # The refund with this request number was paid before.
-    REPEATED = auto()
+    DUPLICATE = auto()
     TRADE_NOT_PAID = auto()
     # The request number was used for another amount.
     OTHER_AMOUNT = auto()
@@ -149,12 +149,12 @@ class Trades:
         return trade.status == Status.CLOSED
 
     def refund(self, trade: Trade, request_no: str, amount_cents: int) -> RefundResult:
-        """Refund a part or all of the payment. A repeated request number changes nothing."""
+        """Refund a part or all of the payment. A duplicate request number changes nothing."""
         if trade.status != Status.PAID:
             return RefundResult.TRADE_NOT_PAID
         if request_no in trade.refunds:
             is_same = trade.refunds[request_no] == amount_cents
-            return RefundResult.REPEATED if is_same else RefundResult.OTHER_AMOUNT
+            return RefundResult.DUPLICATE if is_same else RefundResult.OTHER_AMOUNT
         if not 0 < amount_cents <= trade.total_cents - trade.refunded_cents:
             return RefundResult.TOO_MUCH
         trade.refunds[request_no] = amount_cents

@@ -40,7 +40,7 @@ class WeChatPay(Api):
     # Encrypts callbacks.
     _secret: bytes
     name = "wechat"
-    repeat_after_s = (15, 15, 30, 180, 600, 1200, *[1800] * 3, 3600, *[10800] * 3, 21600, 21600)
+    retry_after_s = (15, 15, 30, 180, 600, 1200, *[1800] * 3, 3600, *[10800] * 3, 21600, 21600)
 
     def __post_init__(self) -> None:
         by_number = f"{_TRANSACTIONS}/out-trade-no/{{number}}"

@@ -75,7 +75,7 @@ class DepositRequest(_message.Message):
     money_cents: _builtins.int
     coins: _builtins.int
     request_id: _builtins.str
-    """An idempotency key of up to 64 characters: a repeated deposit is added once. ALREADY_EXISTS if
+    """An idempotency key of up to 64 characters: a duplicate deposit is added once. ALREADY_EXISTS if
     it was used for another deposit. Without it, each request is a new deposit.
     """
     def __init__(

@@ -242,7 +242,7 @@ class AddStockRequest(_message.Message):
     quantity: _builtins.int
     """0 only creates the goods."""
     request_id: _builtins.str
-    """An idempotency key of up to 64 characters: a repeated request changes nothing. ALREADY_EXISTS
+    """An idempotency key of up to 64 characters: a duplicate request changes nothing. ALREADY_EXISTS
     if it was used with other values. Without it, each request adds its pieces.
     """
     @_builtins.property

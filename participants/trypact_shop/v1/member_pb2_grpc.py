@@ -85,7 +85,7 @@ class MemberServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Register(self, request, context):
-        """Creates an account. Repeating it with the same name and password returns the same account.
+        """Creates an account. A retry with the same name and password returns the same account.
         ALREADY_EXISTS if the name is taken.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -32,7 +32,7 @@ class MemberServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> MemberServiceAsyncStub: ...
     Register: _grpc.UnaryUnaryMultiCallable[_member_pb2.RegisterRequest, _member_pb2.RegisterResponse]
-    """Creates an account. Repeating it with the same name and password returns the same account.
+    """Creates an account. A retry with the same name and password returns the same account.
     ALREADY_EXISTS if the name is taken.
     """
     SignIn: _grpc.UnaryUnaryMultiCallable[_member_pb2.SignInRequest, _member_pb2.SignInResponse]
@@ -58,7 +58,7 @@ class MemberServiceStub:
 class MemberServiceAsyncStub(MemberServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Register: _aio.UnaryUnaryMultiCallable[_member_pb2.RegisterRequest, _member_pb2.RegisterResponse]  # type: ignore[assignment]
-    """Creates an account. Repeating it with the same name and password returns the same account.
+    """Creates an account. A retry with the same name and password returns the same account.
     ALREADY_EXISTS if the name is taken.
     """
     SignIn: _aio.UnaryUnaryMultiCallable[_member_pb2.SignInRequest, _member_pb2.SignInResponse]  # type: ignore[assignment]
@@ -87,7 +87,7 @@ class MemberServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _member_pb2.RegisterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_member_pb2.RegisterResponse, _abc.Awaitable[_member_pb2.RegisterResponse]]:
-        """Creates an account. Repeating it with the same name and password returns the same account.
+        """Creates an account. A retry with the same name and password returns the same account.
         ALREADY_EXISTS if the name is taken.
         """
 

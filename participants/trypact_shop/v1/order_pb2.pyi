@@ -1008,7 +1008,7 @@ class RefundOrderRequest(_message.Message):
     order_id: _builtins.int
     reason: _builtins.str
     version: _builtins.int
-    """The version of the order that the caller has read. Repeating the request with the same version
+    """The version of the order that the caller has read. A retry with the same version
     refunds the pieces once. FAILED_PRECONDITION if the order has changed since. 0 for any version,
     which is allowed only without items.
     """

@@ -149,8 +149,8 @@ class OrderServiceServicer(object):
     """
 
     def SubmitOrder(self, request, context):
-        """Repeating it with the same request_id returns the same order. A refused order is
-        returned with its refusal. After UNAVAILABLE the outcome is unknown; repeat the request.
+        """A retry with the same request_id returns the same order. A refused order is
+        returned with its refusal. After UNAVAILABLE the outcome is unknown; retry the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -165,7 +165,7 @@ class OrderServiceServicer(object):
 
     def PayOrder(self, request, context):
         """Records a payment that has arrived, and delivers the goods. Idempotent for the same request.
-        After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; repeat the request.
+        After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; retry the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -36,14 +36,14 @@ class OrderServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> OrderServiceAsyncStub: ...
     SubmitOrder: _grpc.UnaryUnaryMultiCallable[_order_pb2.SubmitOrderRequest, _order_pb2.SubmitOrderResponse]
-    """Repeating it with the same request_id returns the same order. A refused order is
-    returned with its refusal. After UNAVAILABLE the outcome is unknown; repeat the request.
+    """A retry with the same request_id returns the same order. A refused order is
+    returned with its refusal. After UNAVAILABLE the outcome is unknown; retry the request.
     """
     PriceOrder: _grpc.UnaryUnaryMultiCallable[_order_pb2.PriceOrderRequest, _order_pb2.PriceOrderResponse]
     """Returns the prices of an order without submitting it."""
     PayOrder: _grpc.UnaryUnaryMultiCallable[_order_pb2.PayOrderRequest, _order_pb2.PayOrderResponse]
     """Records a payment that has arrived, and delivers the goods. Idempotent for the same request.
-    After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; repeat the request.
+    After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; retry the request.
     """
     ReleaseStock: _grpc.UnaryUnaryMultiCallable[_order_pb2.ReleaseStockRequest, _order_pb2.ReleaseStockResponse]
     """Releases the stock of a cancelled or missing order; does nothing for other orders. Idempotent."""
@@ -102,14 +102,14 @@ class OrderServiceAsyncStub(OrderServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     SubmitOrder: _aio.UnaryUnaryMultiCallable[_order_pb2.SubmitOrderRequest, _order_pb2.SubmitOrderResponse]  # type: ignore[assignment]
-    """Repeating it with the same request_id returns the same order. A refused order is
-    returned with its refusal. After UNAVAILABLE the outcome is unknown; repeat the request.
+    """A retry with the same request_id returns the same order. A refused order is
+    returned with its refusal. After UNAVAILABLE the outcome is unknown; retry the request.
     """
     PriceOrder: _aio.UnaryUnaryMultiCallable[_order_pb2.PriceOrderRequest, _order_pb2.PriceOrderResponse]  # type: ignore[assignment]
     """Returns the prices of an order without submitting it."""
     PayOrder: _aio.UnaryUnaryMultiCallable[_order_pb2.PayOrderRequest, _order_pb2.PayOrderResponse]  # type: ignore[assignment]
     """Records a payment that has arrived, and delivers the goods. Idempotent for the same request.
-    After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; repeat the request.
+    After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; retry the request.
     """
     ReleaseStock: _aio.UnaryUnaryMultiCallable[_order_pb2.ReleaseStockRequest, _order_pb2.ReleaseStockResponse]  # type: ignore[assignment]
     """Releases the stock of a cancelled or missing order; does nothing for other orders. Idempotent."""
@@ -171,8 +171,8 @@ class OrderServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _order_pb2.SubmitOrderRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_order_pb2.SubmitOrderResponse, _abc.Awaitable[_order_pb2.SubmitOrderResponse]]:
-        """Repeating it with the same request_id returns the same order. A refused order is
-        returned with its refusal. After UNAVAILABLE the outcome is unknown; repeat the request.
+        """A retry with the same request_id returns the same order. A refused order is
+        returned with its refusal. After UNAVAILABLE the outcome is unknown; retry the request.
         """
 
     @_abc_1.abstractmethod
@@ -190,7 +190,7 @@ class OrderServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_order_pb2.PayOrderResponse, _abc.Awaitable[_order_pb2.PayOrderResponse]]:
         """Records a payment that has arrived, and delivers the goods. Idempotent for the same request.
-        After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; repeat the request.
+        After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; retry the request.
         """
 
     @_abc_1.abstractmethod

@@ -59,8 +59,8 @@ class RatingServiceServicer(object):
     """
 
     def RateGoods(self, request, context):
-        """Repeating the same rating changes nothing. FAILED_PRECONDITION if the goods are not received,
-        or have another rating.
+        """A duplicate rating changes nothing. FAILED_PRECONDITION if the goods are not
+        received, or have another rating.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

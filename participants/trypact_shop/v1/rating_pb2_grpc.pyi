@@ -36,8 +36,8 @@ class RatingServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RatingServiceAsyncStub: ...
     RateGoods: _grpc.UnaryUnaryMultiCallable[_rating_pb2.RateGoodsRequest, _rating_pb2.RateGoodsResponse]
-    """Repeating the same rating changes nothing. FAILED_PRECONDITION if the goods are not received,
-    or have another rating.
+    """A duplicate rating changes nothing. FAILED_PRECONDITION if the goods are not
+    received, or have another rating.
     """
     AnswerRating: _grpc.UnaryUnaryMultiCallable[_rating_pb2.AnswerRatingRequest, _rating_pb2.AnswerRatingResponse]
     """Replaces the answer of the seller. NOT_FOUND for an item without a rating."""
@@ -54,8 +54,8 @@ class RatingServiceAsyncStub(RatingServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     RateGoods: _aio.UnaryUnaryMultiCallable[_rating_pb2.RateGoodsRequest, _rating_pb2.RateGoodsResponse]  # type: ignore[assignment]
-    """Repeating the same rating changes nothing. FAILED_PRECONDITION if the goods are not received,
-    or have another rating.
+    """A duplicate rating changes nothing. FAILED_PRECONDITION if the goods are not
+    received, or have another rating.
     """
     AnswerRating: _aio.UnaryUnaryMultiCallable[_rating_pb2.AnswerRatingRequest, _rating_pb2.AnswerRatingResponse]  # type: ignore[assignment]
     """Replaces the answer of the seller. NOT_FOUND for an item without a rating."""
@@ -75,8 +75,8 @@ class RatingServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _rating_pb2.RateGoodsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_rating_pb2.RateGoodsResponse, _abc.Awaitable[_rating_pb2.RateGoodsResponse]]:
-        """Repeating the same rating changes nothing. FAILED_PRECONDITION if the goods are not received,
-        or have another rating.
+        """A duplicate rating changes nothing. FAILED_PRECONDITION if the goods are not
+        received, or have another rating.
         """
 
     @_abc_1.abstractmethod

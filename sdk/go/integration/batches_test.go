@@ -98,8 +98,8 @@ func sequence(records ...string) string { return "\x1e" + strings.Join(records, 
 
 func batchOf(calls ...string) *http.Request { return signed(sequence(calls...), time.Now()) }
 
-// expectAnswers sends a batch. It repeats one that a stalled machine has made so slow that it may have
-// had a lock timeout, because the library rolls such a batch back.
+// expectAnswers sends a batch. It retries one that a stalled machine has made so slow that it may
+// have had a lock timeout, because the library rolls such a batch back.
 func (b *batchBank) expectAnswers(calls []string, expected ...string) {
 	b.t.Helper()
 	unanswered := sequence(slices.Repeat([]string{alone}, len(calls))...)
@@ -372,7 +372,7 @@ func TestBatchStoresNoRefusalUnlessItsRerunSucceeds(t *testing.T) {
 	}
 }
 
-func TestBatchHandlerThatCommitsIsNeitherOkNorRepeated(t *testing.T) {
+func TestBatchHandlerThatCommitsIsNeitherOkNorRetried(t *testing.T) {
 	withBatches(t, func(b *batchBank) {
 		b.kind = "message" // without results, so that no row is written after the handler
 		b.finally = func(r *batchRun) { r.tx.Exec("COMMIT") }
@@ -434,8 +434,8 @@ func TestBatchOfATenantHasEqualMetadataAndEvidenceOfItsCommit(t *testing.T) {
 	})
 }
 
-// expectFreeRows sends a batch whose handler hangs, and then its calls to another instance. It repeats
-// the batch with a longer limit if a slow machine has not reached the handler.
+// expectFreeRows sends a batch whose handler hangs, and then its calls to another instance. It
+// retries the batch with a longer limit if a slow machine has not reached the handler.
 func (b *batchBank) expectFreeRows(hanging http.Handler, reached chan bool) {
 	for b.timeoutMs = 100; len(reached) == 0; b.timeoutMs *= 2 {
 		w := httptest.NewRecorder()

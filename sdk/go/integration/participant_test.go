@@ -354,7 +354,7 @@ func (e grpcError) Error() string         { return "rpc error" }
 func (e grpcError) GRPCStatus() grpcError { return e }
 func (e grpcError) Code() uint32          { return uint32(e) }
 
-func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
+func TestFaultyHandlerLeavesNoEffectAndCanBeRetried(t *testing.T) {
 	const failed, unavailable = `500 {"error": "handler_failed"`, `500 {"error": "database_un`
 	const transient = `500 {"error": "participant_error"`
 	faults := map[string]struct {
@@ -468,7 +468,7 @@ func TestPooledConnectionKeepsItsSettings(t *testing.T) {
 	})
 }
 
-func TestHandlerThatCommitsIsNeitherOkNorRepeated(t *testing.T) {
+func TestHandlerThatCommitsIsNeitherOkNorRetried(t *testing.T) {
 	onBothDatabases(t, func(b *bank) {
 		b.then = func(_ context.Context, tx *sql.Tx, _ call) (any, error) {
 			return nil, tx.Commit()

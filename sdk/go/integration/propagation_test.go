@@ -124,7 +124,7 @@ func TestCommitIsRejectedAndRollsBackWhenAServiceHasNotJoined(t *testing.T) {
 	expectValues(t, []string{string(must(trypact.NewClient().Get(background, xid)).Decision)}, "cancel")
 }
 
-func TestRepeatedRunNeedsReceiptsOfItsOwn(t *testing.T) {
+func TestRetriedRunNeedsReceiptsOfItsOwn(t *testing.T) {
 	s := serveService(t)
 	order := func(xid, path string) error {
 		return runOrder(background, xid, func(ctx context.Context) error {
@@ -228,7 +228,7 @@ func TestTransportReplacesCopiedHeadersAndRemovesThemOutside(t *testing.T) {
 	expectValues(t, s.received("traceparent"), "", traceParent, traceParent)
 }
 
-func TestExplicitIDRepeatsACallButNotANumberedOne(t *testing.T) {
+func TestExplicitIDRetriesACallButNotANumberedOne(t *testing.T) {
 	s := serveService(t)
 	must(0, runOrder(background, "", func(ctx context.Context) error {
 		must(0, s.call(trypact.WithCallID(ctx, "pay"), "/join", nil))
@@ -248,7 +248,7 @@ func TestTransportPreventsTheCommitWhenABodyIsCut(t *testing.T) {
 	expectRefused(t, err, "TRY_UNSETTLED")
 }
 
-func TestContextWithCallIDRepeatsItsCallUntilASuccess(t *testing.T) {
+func TestContextWithCallIDRetriesItsCallUntilASuccess(t *testing.T) {
 	s := serveService(t)
 	must(0, runOrder(background, "", func(ctx context.Context) error {
 		pay := trypact.WithCallID(ctx, "pay")
@@ -331,7 +331,7 @@ func TestRedirectLosesItsHeadersButSetsTheStatusWhenItLeavesTheServices(t *testi
 	expectValues(t, s.received("trypact-call"), "call", "")
 }
 
-func TestRepetitionByTheBaseTransportBelongsToTheSameCall(t *testing.T) {
+func TestRetryByTheBaseTransportBelongsToTheSameCall(t *testing.T) {
 	s := serveService(t)
 	s.client = propagatingClient(roundTripper(func(r *http.Request) (*http.Response, error) {
 		must(http.DefaultTransport.RoundTrip(r)).Body.Close()
@@ -396,7 +396,7 @@ func TestRequirementIsRejectedWhenItCannotBeChecked(t *testing.T) {
 	expectMessage(t, execute(background, order), "takes no Requires")
 }
 
-func TestRepetitionPreventsTheCommitUntilItHasAStatus(t *testing.T) {
+func TestRetryPreventsTheCommitUntilItHasAStatus(t *testing.T) {
 	s := serveService(t)
 	err := runOrder(background, "", func(ctx context.Context) error {
 		must(0, s.call(trypact.WithCallID(ctx, "pay"), "/join", nil))

@@ -1,4 +1,4 @@
-"""Decides for each request of an HTTP client whether it is a call, a repetition, or neither."""
+"""Decides for each request of an HTTP client whether it is a call, a retry, or neither."""
 
 from collections.abc import Iterable, MutableMapping
 from contextlib import suppress
@@ -65,7 +65,7 @@ class Propagation:
         """Write the headers of a request, and return the call that needs its status, if any."""
         if not self._is_for_service(request):
             remove_headers(request.headers)
-        elif not _is_repetition(request):
+        elif not _is_retry(request):
             call = await OutgoingCall.begin(description=request.description)
             call.write_headers(request.headers)
         return _start(request)
@@ -74,7 +74,7 @@ class Propagation:
         """Do the same as `prepare` for a synchronous client."""
         if not self._is_for_service(request):
             remove_headers(request.headers)
-        elif not _is_repetition(request):
+        elif not _is_retry(request):
             call = OutgoingCall.begin_sync(description=request.description)
             call.write_headers(request.headers)
         return _start(request)
@@ -118,8 +118,8 @@ def _call_in(request: Request) -> CallState | None:
     return run.calls.get(request.headers.get(CALL_ID_KEY, ""))
 
 
-def _is_repetition(request: Request) -> bool:
-    """Return whether a request repeats a call that has failed, as after a 401.
+def _is_retry(request: Request) -> bool:
+    """Return whether a request retries a call that has failed, as after a 401.
 
     Such a request still has the call's headers. So does a request object that the application uses
     twice, which is a second call after a success, or with another method or URL.

@@ -420,7 +420,7 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
             if branch.on is not DeliverOn.CONFIRM:
                 yield from self._store_delivery(branch)
         except errors.TrypactError:
-            # A repetition after an error needs the same id, or the message is delivered twice.
+            # A retry after an error needs the same id, or the message is delivered twice.
             self._context.release_id(branch.id)
             del self._context.unsettled[branch.id]
             raise

@@ -1,7 +1,7 @@
 """Rejects a transaction that starts inside an open transaction of Django.
 
 The decision would be final at once, but the application's rows could still be rolled back. A
-handler is exempt, because it cannot leave its local transaction, and is repeated after a rollback.
+handler is exempt, because it cannot leave its local transaction, and is retried after a rollback.
 """
 
 import asyncio

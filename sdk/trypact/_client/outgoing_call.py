@@ -230,7 +230,7 @@ class _ChangedScope(AbstractContextManager[None]):
 
 
 def _register(transaction: TransactionContext, scope: Scope, method: str, name: str) -> CallState:
-    """Register a call, or the repetition of a call with an explicit id."""
+    """Register a call, or the retry of a call with an explicit id."""
     explicit = scope.explicit_id
     if explicit is None:
         return transaction.register_call(method, name=name, is_optional=scope.is_optional)

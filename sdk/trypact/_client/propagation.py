@@ -2,7 +2,7 @@
 
 Branch ids must be unique across all these processes without coordination. So every outgoing call
 has an id, which prefixes the ids of the branches that its receiver adds: `reserve/hold`, or
-`reserve/Charge/freeze` one service further on. A repeated call adds the same branches.
+`reserve/Charge/freeze` one service further on. A duplicate call adds the same branches.
 
 The id of a call is the same in every run of a block, whereas the id of the run is random. A call
 carries both, so that the coordinator can tell in which run a service has joined it.
@@ -213,7 +213,7 @@ class TransactionContext:
         return named
 
     def release_id(self, branch_id: str) -> None:
-        """Forget a branch that was not added, so that its repetition gets the same id."""
+        """Forget a branch that was not added, so that its retry gets the same id."""
         with self._ids_lock:
             self._ids.remove(branch_id)
             self.branch_ids.remove(branch_id)
@@ -223,7 +223,7 @@ class TransactionContext:
     ) -> CallState:
         """Return an outgoing call without a status. Errors show its `name`, or else its method.
 
-        Calls with the same `explicit_id` are one call and its repetitions. Raises InvalidRequest if
+        Calls with the same `explicit_id` are one call and its retries. Raises InvalidRequest if
         that id belongs to another call, if the block has no declaration or has ended, or if calls
         are nested too deeply.
         """
@@ -258,7 +258,7 @@ class TransactionContext:
         raise InvalidRequest(reason)
 
     def start_request(self, call: CallState) -> None:
-        """Remove the status of a call, before its first request or a repetition is sent."""
+        """Remove the status of a call, before its first request or a retry is sent."""
         self._require_open(call.name)
         call.status = call.future = None
 
@@ -271,7 +271,7 @@ class TransactionContext:
 
     def _claim_explicit_id(self, method: str, explicit_id: str) -> str:
         call_id = f"{self._prefix}{explicit_id}"
-        # The coordinator would take an equal branch of the second call for a repetition.
+        # The coordinator would take an equal branch of the second call for a duplicate.
         if call_id in self._ids and self._explicit_calls.get(call_id) != method:
             raise InvalidRequest(
                 f"call_id {explicit_id!r} is in use in transaction {self.xid}, and the call of "

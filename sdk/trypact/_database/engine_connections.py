@@ -111,7 +111,7 @@ def _monitor(engine: Engine) -> DeadlineMonitor:
         if owner is not dialect or watch is None:
             return
         record.info[_WATCH] = watch
-        # After this error, the pool replaces all its connections and repeats the checkout.
+        # After this error, the pool replaces all its connections and retries the checkout.
         try:
             session = monitor.take(watch, connection)
         except dialect.loaded_dbapi.Error as error:

@@ -1,7 +1,7 @@
 """The errors of Redis, and the wait for its replicas, for the fence and for Redis Streams.
 
 Redis replies to a write before it replicates the write. WAIT blocks until replicas have received
-the earlier writes of its own connection. A repeated request that finds its result stored must
+the earlier writes of its own connection. A duplicate request that finds its result stored must
 therefore write the result again, or else WAIT would not cover it.
 """
 

@@ -90,7 +90,7 @@ _WORD = (
 )
 _TOPIC = re.compile(r"[a-z][a-z0-9_]*(\.[a-z][a-z0-9_]*)*")
 
-# Default size of a batch. Larger ones are hardly faster, and a failure repeats more calls.
+# Default size of a batch. Larger ones are hardly faster, and a failure makes more calls run again.
 BATCH_SIZE = 64
 BATCH_DELAY_MAX_S = 1.0
 

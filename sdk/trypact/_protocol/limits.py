@@ -17,7 +17,7 @@ BRANCHES_MAX = 256
 # Incoming calls of services that have joined one transaction.
 JOINED_CALLS_MAX = 1024
 # The receipts of these calls, one for each run. A further receipt replaces the oldest one, so that
-# a request can be repeated any number of times. A run that has lost a receipt cannot commit.
+# a request can be retried any number of times. A run that has lost a receipt cannot commit.
 RECEIPTS_MAX = 2 * JOINED_CALLS_MAX
 RUN_ID_BYTES_MAX = 64
 PAYLOAD_BYTES_MAX = 256 * 1024

@@ -4,7 +4,7 @@ A delayed Try whose row has been deleted would run again. So a row is deleted on
 change and the `not_after` of its Try are both older than any call can be delayed.
 
 Each deletion also stores its cutoff, which Inspect returns. Otherwise the coordinator could not
-distinguish a deleted row from a row that a restored backup lacks, and would repeat its operations.
+distinguish a deleted row from a row that a restored backup lacks, and would replay its operations.
 """
 
 from collections.abc import Sequence

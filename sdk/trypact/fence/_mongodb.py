@@ -154,7 +154,7 @@ class _Fence(Fence[SessionT]):
     def _after_conflicts(
         self, run: Callable[[], ResultT], subject: str, wait_ms: int, on_timeout: Callable[[], None]
     ) -> ResultT:
-        """Repeat a method while its attempts end in write conflicts, for up to `wait_ms`."""
+        """Retry a method while its attempts end in write conflicts, for up to `wait_ms`."""
         ends_at = time.monotonic() + wait_ms / 1_000
         while True:
             try:

@@ -597,7 +597,7 @@ class _Database:
 
     def _delete(self, slot: int, keys: Sequence[str], before_us: int, removable: RowFilter) -> int:
         with self._pipeline() as pipeline:
-            # If a call changes one of the rows, EXEC fails and the fence repeats the deletion.
+            # If a call changes one of the rows, EXEC fails and the fence retries the deletion.
             pipeline.watch(*keys)  # type: ignore[no-untyped-call]
             stored = pipeline.mget(keys)
             deleted = [

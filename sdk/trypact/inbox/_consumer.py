@@ -152,10 +152,10 @@ class Consumer:
         A failed message is not acknowledged, so the broker must deliver it again. A dead message is
         stored and acknowledged; after `Inbox.retry`, a later call for its topic handles it too.
         """
-        is_done = await self._handle(delivery, "", is_repeated=delivery.redelivered)
+        is_done = await self._handle(delivery, "", is_redelivered=delivery.redelivered)
         if is_done and time.monotonic() >= self._poll_at:
             self._poll_at = time.monotonic() + POLL_INTERVAL_S
-            while (due := await self._claim("")) and await self._handle(*due, is_repeated=True):
+            while (due := await self._claim("")) and await self._handle(*due, is_redelivered=True):
                 pass
         return bool(is_done)
 
@@ -197,14 +197,18 @@ class Consumer:
             logger.error("the inbox of %s has %d dead messages; retry or skip them", group, dead)
 
     async def _handle_despite_outages(self, delivery: Delivery, source: str) -> bool:
-        is_repeated = delivery.redelivered
-        while (is_done := await self._handle(delivery, source, is_repeated=is_repeated)) is None:
+        is_redelivered = delivery.redelivered
+        while (
+            is_done := await self._handle(delivery, source, is_redelivered=is_redelivered)
+        ) is None:
             # Counts the attempts, in case the handler itself ends its connection.
-            is_repeated = True
+            is_redelivered = True
             await asyncio.sleep(OUTAGE_DELAY_S)
         return is_done
 
-    async def _handle(self, delivery: Delivery, source: str, *, is_repeated: bool) -> bool | None:
+    async def _handle(
+        self, delivery: Delivery, source: str, *, is_redelivered: bool
+    ) -> bool | None:
         """Return whether a delivery is done; None if the database is unavailable."""
         message, state, is_key_stored = delivery.message, State.PROCESSING, False
         failure: BaseException | None = None
@@ -217,7 +221,7 @@ class Consumer:
             await delivery.ack()
             return False
         try:
-            may_be_duplicate = is_repeated or self._inbox.is_expired(message)
+            may_be_duplicate = is_redelivered or self._inbox.is_expired(message)
             if may_be_duplicate or (source and message.key):
                 begin = partial(self._begin, message, source, may_be_duplicate)
                 state, is_key_stored = await self._database.run(begin)

@@ -1,6 +1,6 @@
 """Transactions in an outbox: written with the business rows, and started after the commit.
 
-The message contains the request to execute the transaction, with its xid. So a repeated message
+The message contains the request to execute the transaction, with its xid. So a duplicate message
 starts no second transaction. Its tag is a digest of its actions, because the coordinator rejects
 transactions by their actions, and a relay has a queue for each tag.
 """

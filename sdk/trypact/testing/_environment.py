@@ -545,7 +545,7 @@ class Environment(Client):
         key = (call.xid, call.branch_id)
         if key not in self._is_reused:
             page = await endpoint.call_fence(FenceQuery(name, (key,), database=call.database))
-            # A failed query is not repeated, because it could then find the row of this call.
+            # A failed query is not retried, because it could then find the row of this call.
             self._is_reused[key] = isinstance(page, FencePage) and bool(page.rows)
             if self._is_reused[key]:
                 self._clients.on_reused_xid(call.xid)

@@ -173,7 +173,7 @@ async def _run(
 async def _execute_until_known(
     env: Environment, xid: str, branches: Sequence[Branch], timeout: float
 ) -> str:
-    """Execute a transaction, and repeat it while its outcome is unknown."""
+    """Execute a transaction, and retry it while its outcome is unknown."""
     for _ in range(_EXECUTE_ATTEMPTS_MAX):
         with contextlib.suppress(OutcomeUnknown):
             try:

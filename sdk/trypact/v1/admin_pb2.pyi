@@ -352,11 +352,11 @@ class _RepairOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RepairO
     REPAIR_OUTCOME_STUCK: _RepairOutcome.ValueType  # 3
     """An operator is needed, for example because the participant has refused a replayed Try."""
     REPAIR_OUTCOME_PENDING: _RepairOutcome.ValueType  # 4
-    """Repeat the repair later: the participant has yet to complete the operation, or the
+    """Retry the repair later: the participant has yet to complete the operation, or the
     transaction has yet to be decided or resumed.
     """
     REPAIR_OUTCOME_FAILED: _RepairOutcome.ValueType  # 5
-    """The participant has not answered, or has failed. The repair can be repeated."""
+    """The participant has not answered, or has failed. The repair can be retried."""
 
 class RepairOutcome(_RepairOutcome, metaclass=_RepairOutcomeEnumTypeWrapper): ...
 
@@ -367,11 +367,11 @@ REPAIR_OUTCOME_UNCHANGED: RepairOutcome.ValueType  # 2
 REPAIR_OUTCOME_STUCK: RepairOutcome.ValueType  # 3
 """An operator is needed, for example because the participant has refused a replayed Try."""
 REPAIR_OUTCOME_PENDING: RepairOutcome.ValueType  # 4
-"""Repeat the repair later: the participant has yet to complete the operation, or the
+"""Retry the repair later: the participant has yet to complete the operation, or the
 transaction has yet to be decided or resumed.
 """
 REPAIR_OUTCOME_FAILED: RepairOutcome.ValueType  # 5
-"""The participant has not answered, or has failed. The repair can be repeated."""
+"""The participant has not answered, or has failed. The repair can be retried."""
 Global___RepairOutcome: _TypeAlias = RepairOutcome  # noqa: Y015
 
 class _FindingKind:
@@ -1966,7 +1966,7 @@ class UncheckedFence(_message.Message):
     """NO_HANDLER if the participant does not serve Inspect."""
     error: _builtins.str
     is_transient: _builtins.bool
-    """The cause may end without an operator, so repeat the request."""
+    """The cause may end without an operator, so retry the request."""
     def __init__(
         self,
         *,
@@ -2128,10 +2128,10 @@ class RepairTransactionResponse(_message.Message):
     reason: _builtins.str
     """The participant's reason or error."""
     is_transient: _builtins.bool
-    """With FAILED: the cause may end without an operator, so repeat the request."""
+    """With FAILED: the cause may end without an operator, so retry the request."""
     is_postponed: _builtins.bool
     """With STUCK or FAILED: the replay may depend on a later operation, so continue with the other
-    branches, and repeat it afterwards.
+    branches, and retry it afterwards.
     """
     def __init__(
         self,

@@ -201,7 +201,7 @@ class AdminServiceServicer(object):
 
     def SkipBranch(self, request, context):
         """Has the participant close a branch's fence row without running a handler, and then marks the
-        branch as SKIPPED. Allowed only after the decision. It can be repeated, and waits up to 20 s
+        branch as SKIPPED. Allowed only after the decision. It is idempotent, and waits up to 20 s
         for the participant. `BranchDetail.skip_result` has the result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -53,7 +53,7 @@ class AdminServiceStub:
     """Decides an undecided transaction. CONFIRM requires `branch_ids`, and the OK of every Try."""
     SkipBranch: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SkipBranchRequest, _admin_pb2.SkipBranchResponse]
     """Has the participant close a branch's fence row without running a handler, and then marks the
-    branch as SKIPPED. Allowed only after the decision. It can be repeated, and waits up to 20 s
+    branch as SKIPPED. Allowed only after the decision. It is idempotent, and waits up to 20 s
     for the participant. `BranchDetail.skip_result` has the result.
     """
     ListCoordinators: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]
@@ -104,7 +104,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Decides an undecided transaction. CONFIRM requires `branch_ids`, and the OK of every Try."""
     SkipBranch: _aio.UnaryUnaryMultiCallable[_admin_pb2.SkipBranchRequest, _admin_pb2.SkipBranchResponse]  # type: ignore[assignment]
     """Has the participant close a branch's fence row without running a handler, and then marks the
-    branch as SKIPPED. Allowed only after the decision. It can be repeated, and waits up to 20 s
+    branch as SKIPPED. Allowed only after the decision. It is idempotent, and waits up to 20 s
     for the participant. `BranchDetail.skip_result` has the result.
     """
     ListCoordinators: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]  # type: ignore[assignment]
@@ -212,7 +212,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SkipBranchResponse, _abc.Awaitable[_admin_pb2.SkipBranchResponse]]:
         """Has the participant close a branch's fence row without running a handler, and then marks the
-        branch as SKIPPED. Allowed only after the decision. It can be repeated, and waits up to 20 s
+        branch as SKIPPED. Allowed only after the decision. It is idempotent, and waits up to 20 s
         for the participant. `BranchDetail.skip_result` has the result.
         """
 

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 class TransactionServiceStub(object):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
-    xid and the branch ids, so a repeated call is the same transaction. Errors have a
+    xid and the branch ids, so a duplicate call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
@@ -114,7 +114,7 @@ class TransactionServiceStub(object):
 
 class TransactionServiceServicer(object):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
-    xid and the branch ids, so a repeated call is the same transaction. Errors have a
+    xid and the branch ids, so a duplicate call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
@@ -158,7 +158,7 @@ class TransactionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Try(self, request, context):
-        """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
+        """Registers a branch durably, calls its Try and returns the result. A duplicate Try returns the
         first result, even after the decision.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -318,7 +318,7 @@ def add_TransactionServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class TransactionService(object):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
-    xid and the branch ids, so a repeated call is the same transaction. Errors have a
+    xid and the branch ids, so a duplicate call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,

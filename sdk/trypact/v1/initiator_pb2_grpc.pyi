@@ -28,7 +28,7 @@ GRPC_VERSION: str
 
 class TransactionServiceStub:
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
-    xid and the branch ids, so a repeated call is the same transaction. Errors have a
+    xid and the branch ids, so a duplicate call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
@@ -59,7 +59,7 @@ class TransactionServiceStub:
     Optional, because the first Try can contain the Begin.
     """
     Try: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.TransactionServiceTryRequest, _initiator_pb2.TransactionServiceTryResponse]
-    """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
+    """Registers a branch durably, calls its Try and returns the result. A duplicate Try returns the
     first result, even after the decision.
     """
     EndCall: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]
@@ -95,7 +95,7 @@ class TransactionServiceStub:
 @_typing.type_check_only
 class TransactionServiceAsyncStub(TransactionServiceStub):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
-    xid and the branch ids, so a repeated call is the same transaction. Errors have a
+    xid and the branch ids, so a duplicate call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
@@ -123,7 +123,7 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     Optional, because the first Try can contain the Begin.
     """
     Try: _aio.UnaryUnaryMultiCallable[_initiator_pb2.TransactionServiceTryRequest, _initiator_pb2.TransactionServiceTryResponse]  # type: ignore[assignment]
-    """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
+    """Registers a branch durably, calls its Try and returns the result. A duplicate Try returns the
     first result, even after the decision.
     """
     EndCall: _aio.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]  # type: ignore[assignment]
@@ -158,7 +158,7 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
 
 class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
-    xid and the branch ids, so a repeated call is the same transaction. Errors have a
+    xid and the branch ids, so a duplicate call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
@@ -214,7 +214,7 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _initiator_pb2.TransactionServiceTryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.TransactionServiceTryResponse, _abc.Awaitable[_initiator_pb2.TransactionServiceTryResponse]]:
-        """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
+        """Registers a branch durably, calls its Try and returns the result. A duplicate Try returns the
         first result, even after the decision.
         """
 

@@ -199,7 +199,7 @@ class BranchCall(_message.Message):
 
     @_builtins.property
     def replay(self) -> Global___BranchCall.Replay:
-        """Set if `trypact reconcile` repeats an operation that the fence has lost."""
+        """Set if `trypact reconcile` replays an operation that the fence has lost."""
 
     @_builtins.property
     def shared_results(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
@@ -618,7 +618,7 @@ class InspectResponse(_message.Message):
     """The time before the rows were read."""
     cleaned_until_us: _builtins.int
     """Cleanup may have deleted rows that last changed until this instant; 0 if it has deleted none.
-    The coordinator repeats the operations of a later branch without a row. So the fence must store
+    The coordinator replays the operations of a later branch without a row. So the fence must store
     this instant no later than the deletion, and read it no earlier than the rows.
     """
     next_cursor: _builtins.str

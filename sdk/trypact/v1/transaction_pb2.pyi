@@ -607,7 +607,7 @@ class Answer(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     """From a participant with several databases, for a call that names none: the database of this
-    branch. Nothing has run. The coordinator stores the name, and repeats the call with it.
+    branch. Nothing has run. The coordinator stores the name, and retries the call with it.
     """
     @_builtins.property
     def ok(self) -> Global___Answer.Ok: ...

@@ -121,12 +121,12 @@ export class Execution<C> {
     try {
       return await fence.transact(request.envelope, work, signal).finally(callbacks.run);
     } catch (error) {
-      if (error instanceof DoubtfulAnswer) return this.#repeat(run, error);
+      if (error instanceof DoubtfulAnswer) return this.#retry(run, error);
       throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
     }
   }
 
-  #repeat(run: HandlerRun, doubt: DoubtfulAnswer): Promise<string | null> {
+  #retry(run: HandlerRun, doubt: DoubtfulAnswer): Promise<string | null> {
     const next = { ...run, number: run.number + 1 };
     if (doubt.waitMs === undefined) return this.#transact(next);
     if (run.extendedLimitMs || run.number === DOUBTFUL_RUNS_MAX) {

@@ -283,7 +283,7 @@ export class Fence<C> {
   }
 
   /**
-   * Repeats a routine in a new transaction, and returns what it finds stored. After a failed
+   * Calls a routine again in a new transaction, and returns what it finds stored. After a failed
    * statement, PostgreSQL's COMMIT rolls back without an error, and ORMs report a success.
    */
   checkCommit(envelope: Envelope, routine: (session: Session<C>) => Promise<string | null>) {

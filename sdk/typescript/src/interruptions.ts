@@ -3,7 +3,7 @@
 //
 // Some traces are ambiguous: a violated constraint also aborts an ORM's transaction, and MariaDB
 // reports NOWAIT as a lock timeout. After such a trace the handler runs again. A run that is
-// shorter than the limit for a lock has had no lock timeout, so the repetition of a slower run gets
+// shorter than the limit for a lock has had no lock timeout, so the retry of a slower run gets
 // an extended limit.
 
 import type { LockWait } from "./call.js";

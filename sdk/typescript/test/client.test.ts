@@ -53,7 +53,7 @@ function problem(status: number, code: string, headers = {}): Fault {
 
 const disconnect: Fault = (response) => response.destroy();
 
-test("client repeats with its generated xid", async (t) => {
+test("client retries with its generated xid", async (t) => {
   const bank = await serveBank(t);
   const client = await behindProxy(
     t,
@@ -225,7 +225,7 @@ test("JavaScript for 0.6.0 fails instead of running with another meaning", async
   }
 });
 
-test("interactive transaction rejects a repeated id, and rolls back", async (t) => {
+test("interactive transaction rejects a duplicate id, and rolls back", async (t) => {
   const tx = await new Client().begin("pay", { xid: (await serveBank(t)).xid });
   assert.deepEqual(await tx.try(debit), debit.payload);
   await assert.rejects(tx.try(debit), /give each branch its own id/);

@@ -127,7 +127,7 @@ for (const dialect of DIALECTS) {
   });
 
   for (const [name, [cause, response]] of Object.entries(FAULTS)) {
-    test(`handler that ${name} has no effect and can be repeated on ${dialect}`, async (t) => {
+    test(`handler that ${name} has no effect and can be retried on ${dialect}`, async (t) => {
       const bank = new Bank(t, dialect);
       const healthy = bank.finishTry;
       bank.finishTry = (db) => cause(bank, db);
@@ -189,7 +189,7 @@ for (const dialect of DIALECTS) {
     if (dialect === "MySQL") assert.deepEqual(await bank.column("SELECT @@autocommit"), [1]);
   });
 
-  test(`handler that commits is neither ok nor repeated on ${dialect}`, async (t) => {
+  test(`handler that commits is neither ok nor retried on ${dialect}`, async (t) => {
     const bank = new Bank(t, dialect);
     bank.finishTry = (db) => db.query("COMMIT").then(ignore);
     for (const _ of [1, 2]) assert.match(await bank.call("try"), /^500/);

@@ -53,7 +53,7 @@ test("commit is rejected and rolls back when a service has not joined", async (t
   assert.equal((await client.get(xid)).decision, "cancel");
 });
 
-test("repeated run needs receipts of its own", async (t) => {
+test("retried run needs receipts of its own", async (t) => {
   const service = await serveService(t);
   const xid = randomUUID();
   await order(() => send(service.join), xid);
@@ -146,7 +146,7 @@ async function serveHalfOfBody(t: TestContext) {
   return { url, finish: () => pending.end("k"), cut: () => pending.destroy() };
 }
 
-test("cut body prevents the commit until the call is repeated", async (t) => {
+test("cut body prevents the commit until the call is retried", async (t) => {
   const service = await serveHalfOfBody(t);
   async function pay(end: () => unknown) {
     const response = await send(service.url, { callId: "pay" });
@@ -210,7 +210,7 @@ test("call replaces the headers of a plain object in any case", async () => {
   assert.deepEqual(headers, { TraceParent: "own" });
 });
 
-test("explicit id repeats a call, but not a numbered one", async (t) => {
+test("explicit id retries a call, but not a numbered one", async (t) => {
   const service = await serveService(t);
   await order(async () => {
     await send(service.join, { callId: "pay" });
@@ -314,12 +314,12 @@ test("propagating fetch treats each redirect as the plain fetch does", async (t)
   await assert.rejects(compared, /all are equal/);
 });
 
-test("repetition by the base fetch belongs to the same call", async (t) => {
+test("retry by the base fetch belongs to the same call", async (t) => {
   const service = await serveService(t);
   const url = await serve(t, (_, response) => response.writeHead(401).end());
-  const repeating: typeof fetch = (input, init) =>
+  const retrying: typeof fetch = (input, init) =>
     fetch(input, init).then(() => fetch(service.join, init));
-  await order(() => propagating(repeating, [url])(url));
+  await order(() => propagating(retrying, [url])(url));
   assert.deepEqual(service.received("trypact-call"), ["call"]);
 });
 
@@ -356,7 +356,7 @@ test("undeclared call prevents the commit even if a declaration follows", async 
   assert.deepEqual(service.received("trypact-call"), []);
 });
 
-test("repetition prevents the commit until it has a status", async () => {
+test("retry prevents the commit until it has a status", async () => {
   for (const isBegunAgain of [true, false]) {
     const ordered = order(async () => {
       const call = beginCall("POST /", { id: "pay" });

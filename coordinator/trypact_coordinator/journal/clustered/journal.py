@@ -1,4 +1,4 @@
-"""The parts of a shared journal that are not SQL: repeated writes, and the checks after them."""
+"""The parts of a shared journal that are not SQL: retried writes, and the checks after them."""
 
 import asyncio
 from abc import abstractmethod
@@ -31,7 +31,7 @@ from trypact_coordinator.ports import AppendResult, Term, Write, WriteStatus
 _STATEMENT_BYTES_MAX = 8 * 1024 * 1024
 # After so many heartbeats, their numbers show a loss of the last batch, whose rows may be pruned.
 _HEARTBEATS_AFTER_BATCH = 100
-# A commit other than a batch is repeated for this long while its row is locked. Each pause is a
+# A commit other than a batch is retried for this long while its row is locked. Each pause is a
 # multiple of the attempt's time, during which batches have waited.
 _LOCKED_S_MAX = 30
 _LOCKED_PAUSE_FACTOR = 10
@@ -74,7 +74,7 @@ class ClusteredJournal(SqlJournal):
         """Return (xid, version) of the stored xids. The version of an outcome is None."""
 
     async def _rewrite_unflushed(self) -> None:
-        """Repeat the batches that a crash of the server may have lost."""
+        """Write the batches again that a crash of the server may have lost."""
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
         term = await self._writer.open(owner, address, term_id, self._require_own_writes)
@@ -147,7 +147,7 @@ class ClusteredJournal(SqlJournal):
         return rows
 
     async def _with_retry(self, write: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
-        """Write, and repeat it once if the connection was lost.
+        """Write, and retry it once if the connection was lost.
 
         The first attempt may have been committed without a reply.
         """
@@ -218,7 +218,7 @@ class ClusteredJournal(SqlJournal):
                     f"transaction {row.xid} had version {row.version} and has {version}"
                 )
             if version and self._writer.has_failed_over:
-                # A repeated request may have begun a lost transaction at another coordinator.
+                # A duplicate request may have begun a lost transaction at another coordinator.
                 for *columns, _, _ in await self._writer.run_named("load", xid=row.xid):
                     if decode(*columns).created_at != row.created_at:
                         await self._writer.report_loss(f"transaction {row.xid} has begun again")
@@ -242,7 +242,7 @@ class ClusteredJournal(SqlJournal):
         return await self._when_unlocked(lambda: self._writer.run_with_lease(query, parameters))
 
     async def _when_unlocked(self, write: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
-        """Repeat a commit while its row is locked, and release the writer between the attempts."""
+        """Retry a commit while its row is locked, and release the writer between the attempts."""
         deadline = monotonic() + _LOCKED_S_MAX
         while True:
             async with self.connected_writer():

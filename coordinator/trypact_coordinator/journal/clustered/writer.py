@@ -1,6 +1,6 @@
 """The connection that writes under a coordinator's lease, and checks the journal's history.
 
-The lease is a row, which each write locks. When the connection is lost, a repeated write therefore
+The lease is a row, which each write locks. When the connection is lost, a retried write therefore
 waits for the result of the first one.
 
 Heartbeats have a second connection, so that they wait for no batch. Both connections are replaced

@@ -1,4 +1,4 @@
-"""A session on MySQL: queries of several statements, and commits that are repeated.
+"""A session on MySQL: queries of several statements, and commits that are retried.
 
 The statements of a query are sent in one request, except within a transaction on Galera. MariaDB
 reports a conflict with another node only at the end of a request, and forgets one that occurs
@@ -312,7 +312,7 @@ def statements_of(query: bytes, parameters: Mapping[str, Any] | None) -> list[by
 
 
 async def _repeated(attempt: Callable[[], Awaitable[_ResultT]], attempts_max: int) -> _ResultT:
-    """Repeat a commit after conflicts. Raises JournalUnavailable after the last attempt."""
+    """Retry a commit after conflicts. Raises JournalUnavailable after the last attempt."""
     for number in count(1):
         try:
             return await attempt()

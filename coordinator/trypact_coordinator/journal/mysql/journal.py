@@ -77,7 +77,7 @@ class MysqlJournal(ClusteredJournal):
     async def _compare_and_write(
         self, rows: Sequence[Row]
     ) -> tuple[dict[str, WriteStatus], int, list[AuditRow]]:
-        """Write a batch. It is repeated if another coordinator inserts an xid meanwhile."""
+        """Write a batch. It is retried if another coordinator inserts an xid meanwhile."""
         connection = self._writer.connection
         xids = {"xids": [r.xid for r in rows], "first_xids": [r.xid for r in rows if r.is_first]}
         *_, found, pruned = await connection.results(_READ_STORED, xids)

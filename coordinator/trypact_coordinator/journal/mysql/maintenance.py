@@ -19,7 +19,7 @@ _TABLE_LOCK_TIMEOUT = b"SET lock_wait_timeout = 2"
 
 
 async def migrate(url: str) -> schema.MigrationResult:
-    """Migrate the database's schema to the newest version. A failed migration can be repeated.
+    """Migrate the database's schema to the newest version. A failed migration can be retried.
 
     Coordinators can run meanwhile if all missing migrations are additive.
     """

@@ -28,7 +28,7 @@ _ResultT = TypeVar("_ResultT")
 
 
 class MysqlWriter(Writer):
-    """A Writer whose commits are repeated after a conflict, and applied at most once."""
+    """A Writer whose commits are retried after a conflict, and applied at most once."""
 
     # A client that has stopped reading must not keep the lease locked.
     settings = b"SET net_write_timeout = 10"

@@ -203,10 +203,10 @@ class PostgresDatabase(Database):
         errors: dict[str, BaseException | None] = {}
         try:
             while True:
-                addresses, repeat_at = await self._addresses(), loop.time() + RETRY_S
+                addresses, retry_at = await self._addresses(), loop.time() + RETRY_S
                 for address in set(addresses).difference(attempts.values()):
                     attempts[asyncio.create_task(self._open(address, application_name))] = address
-                while (timeout := repeat_at - loop.time()) > 0:
+                while (timeout := retry_at - loop.time()) > 0:
                     done, _ = await asyncio.wait(
                         attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED
                     )

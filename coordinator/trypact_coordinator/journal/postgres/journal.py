@@ -93,7 +93,7 @@ class PostgresJournal(ClusteredJournal):
         # A batch may be visible before `append` has added it to `_unflushed`.
         async with self._write_lock:
             if any(row.xid == xid for rows in self._unflushed for row in rows):
-                # An idle coordinator writes no further batch. Repeating the last one changes
+                # An idle coordinator writes no further batch. Writing the last one again changes
                 # nothing, and its commit waits for the disk.
                 await self._write(self._unflushed[-1], forced=True)
 
@@ -130,7 +130,7 @@ class PostgresJournal(ClusteredJournal):
             entries = entries_to_write(audited, statuses, stored_before)
             return statuses, time, await self._add_audit(entries)
 
-        # A repeated write waits at the lease for the first one, whose reply was lost.
+        # A retried write waits at the lease for the first one, whose reply was lost.
         statuses, time, added = await self._writer.with_lease(write)
         self._on_flushed(rows, statuses)
         self._audit_chain.confirm(added)

@@ -10,7 +10,7 @@
 
 -- name: lease
 -- The lock makes the end of the lease wait for this batch, so that the next holder of its shards
--- finds all its records. A repeated batch waits for the first one, whose reply was lost.
+-- finds all its records. A retried batch waits for the first one, whose reply was lost.
 lease AS (
     SELECT epoch, set_config('synchronous_commit', %(synchronous_commit)s, true)
     FROM ({lock_lease}) AS locked
@@ -78,7 +78,7 @@ WHERE xid = ANY (ARRAY(SELECT json_array_elements_text(%(xids)s::json)))
 FOR NO KEY UPDATE SKIP LOCKED;
 
 -- name: stored_writes
--- Identifies the last write of each row, to recognise a write that was repeated.
+-- Identifies the last write of each row, to recognise a write that was retried.
 SELECT xid, version, epoch, write_id FROM transactions WHERE xid = ANY(%(xids)s::text[]);
 
 -- name: now

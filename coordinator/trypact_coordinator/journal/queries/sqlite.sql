@@ -60,7 +60,7 @@ END;
 INSERT INTO batch VALUES {rows};
 
 -- name: stored_writes
--- Identifies the last write of each row, to recognise a write that was repeated.
+-- Identifies the last write of each row, to recognise a write that was retried.
 SELECT xid, version, epoch, write_id FROM transactions
 WHERE xid IN (SELECT value FROM json_each(?));
 

@@ -126,7 +126,7 @@ class Registration:
         if failed and failed.failure is Failure.NO_HANDLER and not instance.is_http:
             failed = None
         if failed is None or failed.responded:
-            # `FirstResponses` repeats a failed write.
+            # `FirstResponses` retries a failed write.
             with contextlib.suppress(JournalError):
                 await self._registry.save_unverified(instance, False)
         if failed is None:

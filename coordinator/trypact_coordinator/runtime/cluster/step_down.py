@@ -160,7 +160,7 @@ class StepDownRule:
         if not (better and waiting and self.lacks_participants):
             return
         self.successor, self.blamed = better[0].name, self._credentials(waiting)
-        # Turns must repeat while nothing changes, but only if one credential cannot cause them.
+        # Turns must recur while nothing changes, but only if one credential cannot cause them.
         missed_there = set(better[0].health.unreachable).intersection(own.reached)
         if self._credentials(missed_there) - self.blamed:
             self.blamed = set()

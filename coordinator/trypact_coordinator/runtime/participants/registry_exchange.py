@@ -114,7 +114,7 @@ class RegistryExchange:
         return True
 
     async def check_registered(self, check: Callable[[], _ResultT]) -> _ResultT:
-        """Return the result of a check, which is repeated after an exchange of registrations."""
+        """Return the result of a check, which runs again after an exchange of registrations."""
         try:
             return check()
         except NOT_REGISTERED:

@@ -1,4 +1,4 @@
-"""Reads the fences of participants, and repeats or skips single operations there."""
+"""Reads the fences of participants, and replays or skips single operations there."""
 
 import asyncio
 from collections.abc import Collection, Iterable
@@ -197,7 +197,7 @@ class Fences:
         return answer
 
     async def skip(self, tx: Transaction, branch: Branch) -> SkippedRow | Unknown:
-        """Close a branch's row without running its handler. A repetition has the same answer."""
+        """Close a branch's row without running its handler. A duplicate has the same answer."""
         try:
             async with asyncio.timeout(SKIP_WAIT_MS / 1000):
                 return await self._skip(tx, branch, branch.database)

@@ -105,7 +105,7 @@ _Page = list[tuple[Step, Transaction, Branch]]
 class Repairer:
     """Changes transactions and fences, after it has read the fences again.
 
-    All methods can be repeated, and raise JournalError.
+    All methods are safe to retry, and raise JournalError.
 
     Args:
         journal: has the transactions and the audit log.
@@ -405,7 +405,7 @@ def _due_steps(page: _Page, reading: Reading) -> list[Step]:
 
 
 def _has_answer(step: Step, tx: Transaction, branch: Branch, reading: Reading) -> bool:
-    """Whether the fence has stored the answer to a Try or Deliver, and would only repeat it."""
+    """Whether the fence has stored the answer to a Try or Deliver, and would only return it."""
     is_stored = reading.statuses.get(step.key) in _ANSWERED
     return is_stored and _is_next(step, tx, branch, FenceStatus.MISSING)
 

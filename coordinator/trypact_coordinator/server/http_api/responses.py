@@ -106,7 +106,7 @@ def problem_of(status: status_pb2.Status) -> Problem:
 
 
 def unknown_outcome(why: str) -> Problem:
-    """Return the error for a request that may have had an effect, and must be repeated."""
+    """Return the error for a request that may have had an effect, and must be retried."""
     return Problem(503, errors.NotReady.reason, why, _retry_after(0))
 
 

@@ -45,7 +45,7 @@ RESOLVED_AFTER_US = 60 * SECOND
 OUTAGE_AGE_US = 60 * SECOND
 # While an outage lasts, its `found_at` is renewed at this interval.
 OUTAGE_RENEWAL_US = RESOLVED_AFTER_US // 4
-# After a crash during a notification, it is repeated after this time. The webhook's timeout is
+# After a crash during a notification, it is retried after this time. The webhook's timeout is
 # shorter.
 CLAIM_US = 15 * SECOND
 # After a rejection. A receiver that cannot be reached is tried again at each check.
@@ -120,7 +120,7 @@ class Alerts:
             await self._check_causes(now)
 
     async def _renewed(self, alert: OutageAlert, now: int) -> OutageAlert:
-        # A change during a notification would make its sender repeat it.
+        # A change during a notification would make its sender send it again.
         if now < max(alert.claimed_until, alert.found_at + OUTAGE_RENEWAL_US):
             return alert
         renewed = replace(alert, found_at=now)
@@ -201,7 +201,7 @@ class Alerts:
         event, claimed = body["event"], replace(new, claimed_until=now + CLAIM_US)
         if not await self._storage.compare_and_set(stored, claimed):
             return
-        # The same if this notification is repeated.
+        # The same if this notification is retried.
         message_id = f"{new.cause}-{claimed.begun_at}-{claimed.notified_at}-{event}"
         try:
             response = await self._webhook.send(message_id, now // SECOND, dict(body))

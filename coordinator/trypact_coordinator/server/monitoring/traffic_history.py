@@ -37,7 +37,7 @@ SHORTEST_RANGE_MS = min(INTERVALS_MS)
 
 # It divides the length of each interval.
 _SAVE_EVERY_US = 5 * SECOND
-# Coordinators save this far apart, so that a compare-and-set is seldom repeated.
+# Coordinators save this far apart, so that a compare-and-set is seldom retried.
 _STAGGER_S = 0.1
 _ATTEMPTS_MAX = 10
 # The counts of 15 minutes wait for an unavailable journal.

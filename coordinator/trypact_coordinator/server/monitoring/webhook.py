@@ -76,7 +76,7 @@ class Webhook:
         Raises WebhookFailed.
 
         Args:
-            message_id: the same when a notification is repeated.
+            message_id: the same when a notification is retried.
             timestamp_s: seconds since 1970.
             body: the content.
         """

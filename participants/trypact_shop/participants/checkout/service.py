@@ -122,7 +122,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     ) -> checkout_pb2.SubmitResponse:
         """Submit the order that was stored under the token.
 
-        The token is the order's request id, so concurrent and repeated requests return one order.
+        The token is the order's request id, so concurrent and duplicate requests return one order.
         The first submission of a token is stored and sent for each request with it, so the order is
         the same even after a change of the cart, the preview, the address or the form.
         """

@@ -24,7 +24,7 @@ class CouponService(SqlServicer, coupon_pb2_grpc.CouponServiceServicer):
 
     @threaded
     def IssueCoupon(self, request: coupon_pb2.IssueCouponRequest) -> coupon_pb2.IssueCouponResponse:
-        """Issue a coupon. A repeated request changes nothing."""
+        """Issue a coupon. A duplicate request changes nothing."""
         checks.identity("coupon_id", request.coupon_id)
         checks.identity("user_id", request.user_id)
         checks.cents("coupon_price_cents", request.coupon_price_cents)

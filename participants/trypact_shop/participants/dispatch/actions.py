@@ -58,6 +58,6 @@ def ship(call: Call[ShippedRequest], connection: Connection) -> None:
 
 
 def _message(topic: str, calls: Sequence[Call[DispatchRequest]]) -> Message:
-    """Return one message for all orders of a batch. The warehouse ignores a repeated order."""
+    """Return one message for all orders of a batch. The warehouse ignores a duplicate order."""
     orders = {"order_ids": [call.request.order_id for call in calls]}
     return Message(topic, orders, id=derived_id(*(call.derived_id(topic) for call in calls)))

@@ -88,7 +88,7 @@ class DispatchPublisher(TopicPublisher):
     async def _dispatch(
         self, action: Action[ParcelsRequest, None], order_ids: Sequence[int]
     ) -> Sequence[None]:
-        """Split orders, and call the action. The warehouse ignores repeated calls.
+        """Split orders, and call the action. The warehouse ignores duplicate calls.
 
         As many orders share a transaction as its label can name, because a transaction for each
         order would add two journal records to the three of its submission.

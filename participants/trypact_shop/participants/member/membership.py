@@ -21,7 +21,7 @@ class Extend:
     """Try records the months; Confirm adds them to the membership; Cancel deletes the record."""
 
     def try_(self, call: Call[GoodsRequest], connection: Connection) -> None:
-        """Record the months; refuse too many or a repeated order."""
+        """Record the months; refuse too many or a duplicate order."""
         request, months = call.request, months_of(call.request)
         if months > MONTHS_MAX:
             raise Refuse("membership_limit", f"{months} months; one order may add {MONTHS_MAX}")

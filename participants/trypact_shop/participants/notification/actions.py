@@ -52,7 +52,7 @@ def send(calls: Sequence[Call[SendRequest]], connection: Connection) -> None:
     """Log the texts, and add them to the outbox for the SMS provider."""
     log(calls, connection)
     # Both ids may have slashes. Without escaping, an initiator could use the reference of a text of
-    # another transaction, which the provider would then drop as a repetition.
+    # another transaction, which the provider would then drop as a duplicate.
     messages = [
         Message(
             "sms",

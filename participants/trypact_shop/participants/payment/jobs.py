@@ -114,7 +114,7 @@ class GatewayPublisher(TopicPublisher):
         """Pay a refund."""
         row = await in_thread(self._engine, _refund_of, refund_id)
         if row.refusal:
-            # The gateway could pay a repeated request, although its transaction is cancelled.
+            # The gateway could pay a retry of the request, although its transaction is cancelled.
             return await self._refuse_refund(branch, row.refusal)
         gateway, number = self._gateways[row.gateway], str(refund_id)
         try:
@@ -148,7 +148,7 @@ class GatewayPublisher(TopicPublisher):
         try:
             await completion
         except NotPending as error:
-            # A repeated request, or its transaction was cancelled meanwhile.
+            # A duplicate request, or its transaction was cancelled meanwhile.
             logger.info("%s", error)
         except ParticipantError as error:
             return Unknown(str(error))

@@ -50,7 +50,7 @@ def open_payment(connection: Connection, order: Order, gateway: str, now: int) -
 def receive(connection: Connection, receipt: Receipt) -> bool:
     """Record a payment and request its flow; return whether its gateway has such a trade.
 
-    A repeated receipt changes nothing.
+    A duplicate receipt changes nothing.
     """
     query = select(pay_order).where(pay_order.c.out_trade_no == receipt.out_trade_no)
     row = connection.execute(query.with_for_update()).first()

@@ -102,7 +102,7 @@ def _by_parcel(calls: _ParcelCalls) -> dict[int, Call[Any]]:
 def _record(connection: Connection, calls: _ParcelCalls, state: State) -> list[Row[Any]]:
     """Insert the parcels that are not known in this state, and return the known locked ones.
 
-    So a late or repeated message has no effect: a parcel is locked once, and never again after it
+    So a late or duplicate message has no effect: a parcel is locked once, and never again after it
     was deducted or unlocked.
     """
     parcels = _parcels_of(calls)

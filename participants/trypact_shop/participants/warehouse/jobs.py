@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 # How long the relay waits for a flow, in seconds. Then it reports the order again later.
 _TIMEOUT_S = 2.0
 _PACK_INTERVAL_S = 1.0
-# The refusals after which the relay reads the parcels again, and repeats the report.
+# The refusals after which the relay reads the parcels again, and retries the report.
 _RETRIED = ("failed", ORDER_CHANGED, PARCELS_DIFFER)
 
 

@@ -1,7 +1,7 @@
 """Idempotency keys of requests that add to an amount, such as deposits.
 
 The key is written in the local transaction of the change. A caller that has received no response
-repeats its request with the same key, and the amount is added once.
+retries its request with the same key, and the amount is added once.
 """
 
 import hashlib

@@ -1,6 +1,6 @@
 """Clients of the external providers of text messages and parcel numbers.
 
-Each request has a `reference`, its idempotency key. A request can be repeated after an error.
+Each request has a `reference`, its idempotency key. A request can be retried after an error.
 """
 
 import os

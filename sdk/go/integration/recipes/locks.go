@@ -61,7 +61,7 @@ func pay(ctx context.Context, tx *sql.Tx, call trypact.Call[Payment]) (any, erro
 
 func serveLocks(db *sql.DB, dialect trypact.Dialect) {
 	once := trypact.SQLTransactions(db, dialect)
-	// Repeats the work, as after a deadlock.
+	// Retries the work, as after a deadlock.
 	twice := func(ctx context.Context, call trypact.Envelope, work trypact.Work[*sql.Tx]) error {
 		first := must(db.Begin())
 		work(first, trypact.ConnOf(dialect, first.QueryRowContext))

@@ -142,7 +142,7 @@ class MountedParticipant:
         loop = asyncio.get_running_loop()
         self._serve_on(loop)
         try:
-            # Not all web servers report a disconnect, and repeated requests would queue up.
+            # Not all web servers report a disconnect, and retried requests would queue up.
             async with asyncio.timeout(timed.timeout_ms / 1000 or None):
                 answer = await self._fence_services[loop].answer(*timed)
         except TimeoutError:

@@ -61,7 +61,7 @@ class _Entry:
         executed = zip(self.execution.runs, self.results, strict=False)
         return [run for run, result in executed if not self.execution.plan.accepts(result)]
 
-    def repeated(self) -> "_Entry":
+    def restarted(self) -> "_Entry":
         return _Entry(self.position, self.execution, is_partial=self.is_partial)
 
 
@@ -142,14 +142,14 @@ def _next_attempt(
     """Yield the entries that follow a rollback. The other calls will run individually."""
     for entry in entries:
         if not entry.has_failed():
-            yield entry.repeated()
+            yield entry.restarted()
         elif entry.has_error:
             continue
         elif run := _run_that_fails_again(entry, undone):
             yield _Entry(entry.position, entry.execution._replace(runs=[run]), is_partial=True)
         # In the last attempt, another failure would make all calls run individually.
         elif not is_last and (_has_lost_to_neighbour(entry, undone) or not entry.changed_rows()):
-            yield entry.repeated()
+            yield entry.restarted()
 
 
 def _run_that_fails_again(entry: _Entry, undone: Mapping[_Row, int]) -> Run | None:

@@ -99,7 +99,7 @@ class Execution(NamedTuple):
         return cls(plan, call, sorted(runs, key=_LOCK_ORDER))
 
     def send_alone(self, connection: SqlConnection) -> Returned:
-        """Send the call's statements outside of a batch. After a Refuse, the caller has to roll back."""
+        """Send the statements outside of a batch. After a Refuse, the caller has to roll back."""
         return self.finish((send(connection, [run])[0] for run in self.runs), connection)
 
     def finish(self, results: Iterable[Result], connection: SqlConnection) -> Returned:

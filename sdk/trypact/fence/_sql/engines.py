@@ -185,5 +185,5 @@ def _test_idle_connections(engine: Engine) -> None:
         try:
             engine.dialect.do_ping(connection)
         except engine.dialect.loaded_dbapi.Error as error:
-            # The pool replaces all its connections and repeats the checkout.
+            # The pool replaces all its connections and retries the checkout.
             raise InvalidatePoolError from error

@@ -385,7 +385,8 @@ class _Reader:
             self._consumer.subscribe([self._topic], on_revoke=self._forget)
         consumer = self._consumer
         self._pass_acknowledged(consumer)
-        # A poll follows each failure, so that repeated heads cannot starve the other partitions.
+        # A poll follows each failure, so that retries of first messages cannot starve the other
+        # partitions.
         if not self._hold_unacknowledged(consumer):
             for head in self._heads.values():
                 if (head.due_at or 0) <= time.monotonic():

@@ -34,7 +34,7 @@ from trypact.testing._probes import read
 
 # If one of these cases fails, the later cases do not run.
 _PREREQUISITES = ("try-and-cancel", "duplicate-delivery", "duplicate-pivot")
-# The delays before the repetitions of a failed request for the description.
+# The delays before the retries of a failed request for the description.
 _DESCRIBE_DELAYS_S = (0.05, 0.25)
 
 

@@ -109,16 +109,16 @@ async def duplicates_in_batch(case: CaseRun) -> None:
         # The other call is new, so that the handler runs. It may fail, as for a single seat.
         async with _undone_afterwards(case, [repeated, other], effect):
             for each in filter(case.can_send_batch, (Operation.TRY, Operation.CANCEL)):
-                await _repeat_beside(case, each, repeated, other)
+                await _duplicate_beside(case, each, repeated, other)
     else:
         await succeed_in_turn(case, operation, [repeated, other])
         before = await case.business_state()
-        await _repeat_beside(case, operation, repeated, other)
+        await _duplicate_beside(case, operation, repeated, other)
         await case.expect_state(before, effect)
     case.require_visible(operation)
 
 
-async def _repeat_beside(
+async def _duplicate_beside(
     case: CaseRun, operation: Operation, repeated: Branch, other: Branch
 ) -> None:
     first = await case.call_until_final(operation, repeated)

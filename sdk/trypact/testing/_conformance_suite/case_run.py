@@ -340,7 +340,7 @@ class CaseRun:
         or_pending: bool = False,
         slow_commit_ms: int = 0,
     ) -> Ok | Refused | Pending:
-        """Repeat a call until it succeeds or is refused, or with `or_pending` until it is accepted.
+        """Retry a call until it succeeds or is refused, or with `or_pending` until it is accepted.
 
         With `rehearse`, a rehearsal precedes each attempt. Its error may have another cause, so
         only the success of the following attempt shows that it has reached the end of the handler.
@@ -488,7 +488,7 @@ class CaseRun:
     async def expect_not_ok(
         self, operation: Operation, branch: Branch, reason: str, **options: Any
     ) -> None:
-        """Require that neither a call nor its repetitions succeed. `reason` is the rule's."""
+        """Require that neither a call nor its retries succeed. `reason` is the rule's."""
         is_answered = False
         for attempt in range(1, REFUSAL_ATTEMPTS + 1):
             answer = await self.call(operation, branch, attempt=attempt, **options)

@@ -86,7 +86,7 @@ async def lost_update_in_try(case: CaseRun) -> None:
     overlap = Overlap(case, Operation.TRY, control[0])
     for calls, send in _rounds(case, Operation.TRY, overlap):
         branches = new_branches(case, calls)
-        # The Tries are not repeated, because an action may postpone or fail all but the first.
+        # The Tries are not retried, because an action may postpone or fail all but the first.
         accepted = sum(map(_is_accepted, await send(branches)))
         try:
             await succeed_in_turn(case, Operation.CANCEL, branches)
@@ -261,7 +261,7 @@ async def succeed_in_turn(case: CaseRun, operation: Operation, branches: Sequenc
 async def _finish(
     case: CaseRun, operation: Operation, branches: Sequence[Branch], send: _Send
 ) -> None:
-    """Send concurrent calls, and repeat in turn those that have lost a conflict."""
+    """Send concurrent calls, and retry in turn those that have lost a conflict."""
     answers = zip(branches, await send(branches), strict=True)
     await succeed_in_turn(
         case, operation, [one for one, answer in answers if not isinstance(answer, Ok)]

@@ -1,9 +1,9 @@
 """Makes the calls of two branches overlap, and finds out whether they have.
 
 A lock may end only a millisecond before the commit. So both calls of a pair have a slow commit, and
-the second call is sent while the first one waits. Between them, the suite repeats a finished call,
-which runs no handler. Its prompt answer shows that the participant and its database serve other
-calls during the wait, which a single worker or a single connection does not.
+the second call is sent while the first one waits. Between them, the suite sends a duplicate of a
+finished call, which runs no handler. Its prompt answer shows that the participant and its database
+serve other calls during the wait, which a single worker or a single connection does not.
 
 The wait is derived from the measured calls. If an answer is late, as on a busy machine, the pair
 does not count, and the next pair gets a longer wait.
@@ -34,9 +34,9 @@ WAIVER = "lost-updates"
 PAIRS = 2
 PAIRS_MAX = 7
 # The schedule of a pair, in parts of the wait.
-_REPETITION_SENT_AT = 1 / 6
+_DUPLICATE_SENT_AT = 1 / 6
 _SECOND_SENT_AT = 1 / 3
-_REPETITION_ANSWERED_BY = 2 / 3
+_DUPLICATE_ANSWERED_BY = 2 / 3
 _SECOND_SENT_BY = 1 / 2
 _FIRST_ANSWERED_BY = 3 / 2
 _SECOND_FOLLOWS_WITHIN = 3 / 2
@@ -110,25 +110,25 @@ class Overlap:
         async def send_at(instant: float, branch: Branch) -> _Timed:
             await asyncio.sleep(instant * wait_s)
             sent_at = (clock() - began_at) / wait_s
-            # The field also keeps the repetition out of a batch.
+            # The field also keeps the duplicate out of a batch.
             answer = await self._case.call(self._operation, branch, slow_commit_ms=self._wait_ms)
             return _Timed(answer, sent_at, (clock() - began_at) / wait_s)
 
-        first, repetition, second = await asyncio.gather(
+        first, duplicate, second = await asyncio.gather(
             send_at(0, pair[0]),
-            send_at(_REPETITION_SENT_AT, self._finished),
+            send_at(_DUPLICATE_SENT_AT, self._finished),
             send_at(_SECOND_SENT_AT, pair[1]),
         )
         self._sent += 1
         if isinstance(first.answer, Ok | Pending):
-            self._judge(first, repetition, second, is_alike=pair[0].payload == pair[1].payload)
+            self._judge(first, duplicate, second, is_alike=pair[0].payload == pair[1].payload)
         return [first.answer, second.answer]
 
-    def _judge(self, first: _Timed, repetition: _Timed, second: _Timed, *, is_alike: bool) -> None:
+    def _judge(self, first: _Timed, duplicate: _Timed, second: _Timed, *, is_alike: bool) -> None:
         is_on_schedule = (
             first.answered_at < _FIRST_ANSWERED_BY
-            and isinstance(repetition.answer, Ok | Refused)
-            and repetition.answered_at < _REPETITION_ANSWERED_BY
+            and isinstance(duplicate.answer, Ok | Refused)
+            and duplicate.answered_at < _DUPLICATE_ANSWERED_BY
             and second.sent_at < _SECOND_SENT_BY
             and (is_alike or second.answered_at - first.answered_at < _SECOND_FOLLOWS_WITHIN)
         )

@@ -1,6 +1,6 @@
 """The inventory participant's actions, with a module for each.
 
-Each handler runs inside the fence's local transaction, so repeated calls of an operation take
+Each handler runs inside the fence's local transaction, so duplicate calls of an operation take
 effect once.
 """
 

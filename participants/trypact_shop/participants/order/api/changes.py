@@ -41,8 +41,8 @@ from trypact_shop.v1 import order_pb2
 
 # How long a request waits for a refund at the gateway, in seconds.
 REFUND_WAIT_S = 10.0
-# How often a request is repeated after a concurrent change of its order.
-_REPEATS_MAX = 10
+# The number of attempts at a request whose order is changed concurrently.
+_ATTEMPTS_MAX = 10
 # How long a local change waits for a transaction of the same order, in seconds.
 _BUSY_WAIT_S = 5.0
 
@@ -66,7 +66,7 @@ class Terms:
 
 
 class OrderChanges:
-    """Changes orders. All methods can be repeated.
+    """Changes orders. All methods are idempotent.
 
     They raise Invalid, NotFound, Forbidden, PreconditionFailed, and NotAnswering or a TrypactError
     while the outcome is unknown.
@@ -154,7 +154,7 @@ class OrderChanges:
 
         A `version` of the payment order rejects the change if the order has changed since then.
         """
-        for _ in range(_REPEATS_MAX):
+        for _ in range(_ATTEMPTS_MAX):
             order = await self.order_of_shop(shop_order_id)
             if _has_price(order, shop_order_id, shop_discount_cents, ship_expense_cents):
                 return order, None
@@ -185,7 +185,7 @@ class OrderChanges:
     ) -> Changed:
         """Refund pieces of a paid order that have not left; by default all of them.
 
-        With a `version` of the order, a repeated request refunds the pieces once. Single pieces
+        With a `version` of the order, a duplicate request refunds the pieces once. Single pieces
         need it, because a second refund of the same item is a valid request.
         """
         if pieces and not version:
@@ -193,7 +193,7 @@ class OrderChanges:
                 "version", "is required with items; pass the version of the order that you read"
             )
         goods = GoodsAfterRefund.WRITTEN_OFF if shortage else GoodsAfterRefund.RETURNED
-        for _ in range(_REPEATS_MAX):
+        for _ in range(_ATTEMPTS_MAX):
             order = await self._get(order_id)
             if not pieces and order.status == order_pb2.ORDER_STATUS_CLOSED:
                 return order, None
@@ -235,7 +235,7 @@ class OrderChanges:
         return bool(row.state != ReturnState.REFUNDING)
 
     async def _refuse(self, row: Any, refused: Refused) -> None:
-        """Record the refusal of a return's refund; repeat it if only the order has changed."""
+        """Record the refusal of a return's refund; retry it if only the order has changed."""
         reason = "" if refused.code == ORDER_CHANGED else refused.text or refused.code
         await self.locally(returns.refuse_refund, row.return_id, row.version, reason)
 
@@ -276,7 +276,7 @@ class OrderChanges:
             labels = {each.contents.shipment_id: each.parcel for each in shop.shipped_parcels}
             return labels.get(contents.shipment_id)
 
-        for _ in range(_REPEATS_MAX):
+        for _ in range(_ATTEMPTS_MAX):
             order = await self.order_of_shop(shop_order_id)
             label = label_in(queries.shop_order_of(order, shop_order_id))
             if label is not None and label != parcel:
@@ -354,7 +354,7 @@ class OrderChanges:
 
     async def settle(self, shop_order_id: int) -> Changed:
         """Settle a received order."""
-        for _ in range(_REPEATS_MAX):
+        for _ in range(_ATTEMPTS_MAX):
             order = await self.order_of_shop(shop_order_id)
             commission_bp = await self._commission(
                 queries.shop_order_of(order, shop_order_id).shop_id

@@ -83,10 +83,10 @@ def _rate(connection: Connection, order_id: int, stars: int, text: str) -> None:
         connection.execute(update(rating).where(this).values(addition=text))
         _set_status(connection, order_id, RateStatus.CLOSED)
     else:
-        _check_repeated(connection.execute(select(rating).where(this)).first(), stars, text)
+        _check_duplicate(connection.execute(select(rating).where(this)).first(), stars, text)
 
 
-def _check_repeated(known: Row[Any] | None, stars: int, text: str) -> None:
+def _check_duplicate(known: Row[Any] | None, stars: int, text: str) -> None:
     """Raise PreconditionFailed unless the item has this rating or this addition already."""
     if known is None:
         raise PreconditionFailed("the item has no rating yet; rate it with 1 to 5 stars first")

@@ -133,7 +133,7 @@ class OrderService(SqlServicer, order_pb2_grpc.OrderServiceServicer):
     async def ShipOrder(
         self, request: order_pb2.ShipOrderRequest, context: Any
     ) -> order_pb2.ShipOrderResponse:
-        """Ship a paid order of a shop, or one of its parcels; repeating it changes nothing."""
+        """Ship a paid order of a shop, or one of its parcels; a duplicate changes nothing."""
         parcel = order_pb2.Parcel(
             express_company=request.express_company, parcel_number=request.parcel_number
         )
@@ -164,7 +164,7 @@ class OrderService(SqlServicer, order_pb2_grpc.OrderServiceServicer):
 
     async def _submit(self, request: OrderRequest) -> order_pb2.Order:
         known = await self._submission(request)
-        if known.is_repeated:
+        if known.is_duplicate:
             order = await self._get(known.order_id)
             if queries.is_settled(order):
                 return order
@@ -187,7 +187,7 @@ class OrderService(SqlServicer, order_pb2_grpc.OrderServiceServicer):
             _check_extra(request, priced)
             return await self._record((request, priced))
         except ShopError:
-            # A repeated request keeps its order, even if a new order would be rejected now.
+            # A duplicate request keeps its order, even if a new order would be rejected now.
             if known := await in_thread(self._reading, submission.find, request):
                 return known
             raise

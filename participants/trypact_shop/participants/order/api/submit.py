@@ -1,7 +1,7 @@
 """Submits an order as one global transaction, idempotent by the caller's request id.
 
 The order service first records the order number and the prices under the request id. The xid is
-derived from the order number. A repeated request, even after a crash, therefore repeats the same
+derived from the order number. A retry, even after a crash, therefore sends the same
 transaction and returns its outcome. The branches are in `flows/submit.py`.
 """
 
@@ -122,7 +122,7 @@ class Submission:
     request: OrderRequest
     priced: PricedOrder
     # Whether an earlier request has recorded it.
-    is_repeated: bool = field(default=False, compare=False)
+    is_duplicate: bool = field(default=False, compare=False)
 
     def create(self, coupons: Sequence[Coupon]) -> CreateRequest:
         """Return the order; raises Invalid if the balance would pay more than it costs."""
@@ -147,7 +147,7 @@ class Submission:
             client_type=self.request.client_type,
             source=self.request.source,
             marketplace=self.request.marketplace,
-            # A stored submission has a float, and a repetition must send the same payload.
+            # A stored submission has a float, and a retry must send the same payload.
             pay_within_s=float(self.priced.pay_within_s),
         )
 
@@ -251,7 +251,7 @@ def _submission(row: Row[Any], request: OrderRequest) -> Submission | Conflict:
     if row.request != payload.encode(request).decode():
         return Conflict(f"request {request.request_id} was used for another order: {row.order_id}")
     priced = payload.decode(row.priced.encode(), PricedOrder)
-    return Submission(row.order_id, request, priced, is_repeated=True)
+    return Submission(row.order_id, request, priced, is_duplicate=True)
 
 
 def coupon_cents(connection: Connection, order_id: int, shop_id: int) -> int:

@@ -20,15 +20,15 @@ logger = logging.getLogger(__name__)
 
 LOG_KEPT = timedelta(days=90)
 _INTERVAL_S = 86_400.0
-# The minimum time in which a buyer can repeat a request whose transaction has not started.
-REPEAT_WITHIN_S = 60.0
+# The minimum time in which a buyer can retry a request whose transaction has not started.
+RETRY_WITHIN_S = 60.0
 
 
 async def end_pending_orders(engine: Engine, client: trypact.Client) -> None:
-    """End the orders whose request has failed and is not repeated.
+    """End the orders whose request has failed and is not retried.
 
     The first round only records the outcomes of transactions from before a restart. Each later one
-    ends the submissions that existed in the round before, so they are at least REPEAT_WITHIN_S old.
+    ends the submissions that existed in the round before, so they are at least RETRY_WITHIN_S old.
     """
     reader = reading(engine)
     pending: list[int] = []
@@ -45,7 +45,7 @@ async def end_pending_orders(engine: Engine, client: trypact.Client) -> None:
                 checked = due
                 pending = await _try_each(partial(submit.end_pending, client, engine), pending)
             due = newest
-        await asyncio.sleep(REPEAT_WITHIN_S)
+        await asyncio.sleep(RETRY_WITHIN_S)
 
 
 async def _try_each(end: Callable[[int], Awaitable[None]], order_ids: list[int]) -> list[int]:

@@ -33,26 +33,26 @@ class FlowPublisher(TopicPublisher):
         order, refused = await self._changes.cancel(order_id, reason)
         # A payment has arrived. If the order does not accept it, the order is still unpaid.
         is_unpaid = order.status == order_pb2.ORDER_STATUS_CREATED
-        return _result(refused, repeats=is_unpaid)
+        return _result(refused, retries=is_unpaid)
 
     async def _end_shipment(self, shop_order_id: int) -> PublishResult:
         """Run `order.ship` after a refund. The message is delivered once the order is not PAID."""
         order, refused = await self._changes.end_shipment(shop_order_id)
         status = shop_order_of(order, shop_order_id).status
-        return _result(refused, repeats=status == order_pb2.ORDER_STATUS_PAID)
+        return _result(refused, retries=status == order_pb2.ORDER_STATUS_PAID)
 
     async def _receive(self, shop_order_id: int) -> PublishResult:
         """Run `order.receive`. The message is delivered once the order is not SHIPPED any more."""
         order, refused = await self._changes.receive(shop_order_id)
         status = shop_order_of(order, shop_order_id).status
-        return _result(refused, repeats=status == order_pb2.ORDER_STATUS_SHIPPED)
+        return _result(refused, retries=status == order_pb2.ORDER_STATUS_SHIPPED)
 
     async def _settle(self, shop_order_id: int) -> PublishResult:
         """Run `order.settle`. An open return requests it again at its end."""
         order, refused = await self._changes.settle(shop_order_id)
         shop = shop_order_of(order, shop_order_id)
         is_received = shop.status == order_pb2.ORDER_STATUS_RECEIVED
-        return _result(refused, repeats=is_received and not shop.has_open_return)
+        return _result(refused, retries=is_received and not shop.has_open_return)
 
     async def _refund(self, return_id: int) -> PublishResult:
         """Run `order.refund` for a return."""
@@ -60,6 +60,6 @@ class FlowPublisher(TopicPublisher):
         return Delivered() if has_ended else Sent("the refund is not decided")
 
 
-def _result(refused: Refused | None, *, repeats: bool) -> PublishResult:
-    """Return that a flow has ended, or that a refused one is repeated later."""
-    return Sent(refused.reason) if refused is not None and repeats else Delivered()
+def _result(refused: Refused | None, *, retries: bool) -> PublishResult:
+    """Return that a flow has ended, or that a refused one is retried later."""
+    return Sent(refused.reason) if refused is not None and retries else Delivered()

@@ -27,7 +27,7 @@ _TAKE = f"""{_HISTORY}
 if block[1] ~= history or block[2] + ARGV[1] > tonumber(block[3]) then return {{0, history}} end
 return {{redis.call('HINCRBY', KEYS[1], 'last', ARGV[1]) - ARGV[1] + 1, history}}
 """
-# Continues with a new block. A repeated call, or one for an older history, changes nothing.
+# Continues with a new block. A duplicate call, or one for an older history, changes nothing.
 _START = f"""{_HISTORY}
 if history ~= ARGV[1] or (block[1] == history and tonumber(block[3]) >= tonumber(ARGV[3])) then
     return

@@ -282,7 +282,7 @@ def end_refunded(connection: Connection, return_id: int) -> None:
 def refuse_refund(connection: Connection, return_id: int, version: int, reason: str) -> None:
     """Record that the refund was refused, and restore the state before the agreement.
 
-    An empty reason repeats the refund for the order's new version.
+    An empty reason retries the refund for the order's new version.
     """
     row = _lock_return(connection, return_id)
     if row.version != version or row.state != ReturnState.REFUNDING:

@@ -385,7 +385,7 @@ order_number = Table(
 )
 
 # One row for each request to submit an order, written before its transaction starts. It assigns the
-# order id and stores the prices, so that a repeated request gives the same transaction.
+# order id and stores the prices, so that a retried request gives the same transaction.
 order_submission = Table(
     "order_submission",
     metadata,

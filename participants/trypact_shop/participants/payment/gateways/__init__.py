@@ -98,8 +98,8 @@ class Gateway(Protocol):
     ) -> None:
         """Refund a part or all of a payment of `paid_cents`.
 
-        A repeated request number changes nothing. Raises RefundRefused only if no request with this
-        number was paid, and NotAnswering after all other errors.
+        A duplicate request number changes nothing. Raises RefundRefused only if no request with
+        this number was paid, and NotAnswering after all other errors.
         """
         ...
 

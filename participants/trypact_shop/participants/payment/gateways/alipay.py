@@ -79,7 +79,7 @@ class Alipay:
         return _receipt({name: signing.printable(value) for name, value in form.items()})
 
     def answer(self, error: str) -> Response:
-        """Return `success`; other texts let Alipay repeat the callback."""
+        """Return `success`; other texts let Alipay retry the callback."""
         return PlainTextResponse("error" if error else "success")
 
     async def query(self, out_trade_no: str) -> Receipt | None:

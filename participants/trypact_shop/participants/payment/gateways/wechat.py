@@ -112,7 +112,7 @@ class WeChatPay:
         return self._receipt(wechat_signing.decrypt(message["resource"], self._account.secret))
 
     def answer(self, error: str) -> Response:
-        """Return 204; errors let WeChat Pay repeat the callback."""
+        """Return 204; errors let WeChat Pay retry the callback."""
         if error:
             return JSONResponse({"code": "FAIL", "message": error}, 400)
         return Response(status_code=204)

@@ -51,7 +51,7 @@ public class Locks {
   @Autowired PlatformTransactionManager tm;
   @Autowired DataSource db;
   private final Lock lock = new ReentrantLock();
-  // Not reentrant, so that a repeated handler would wait for its own first run.
+  // Not reentrant, so that a retried handler would wait for its own first run.
   private final Semaphore turn = new Semaphore(1);
   private final Map<String, Long> cache = new ConcurrentHashMap<>();
 
@@ -125,7 +125,7 @@ public class Locks {
     serve(server, "late-unlock-repeated", repeating(), this::payWithoutSpring);
   }
 
-  /** Repeats the work, as after a deadlock. */
+  /** Retries the work, as after a deadlock. */
   private LocalTransactions repeating() {
     return new LocalTransactions() {
       @Override

@@ -34,7 +34,7 @@ import trypact.client.Client;
 import trypact.client.Transaction;
 
 /**
- * Each way in which Dubbo repeats, replaces or forwards a call either works or cancels the order.
+ * Each way in which Dubbo retries, replaces or forwards a call either works or cancels the order.
  * The application {@code order} calls two instances of {@code account}, of which one runs in
  * Spring.
  */
@@ -195,7 +195,7 @@ class DubboTest {
   }
 
   @EachProtocol
-  void callWithoutAResponsePreventsTheCommitUnlessItIsRepeated(String protocol) throws Exception {
+  void callWithoutAResponsePreventsTheCommitUnlessItIsRetried(String protocol) throws Exception {
     Accounts accounts = accounts(protocol, it -> it.setCluster("failfast"));
     Faults.loseResponses(1);
     bank.assertCancelled(UNSETTLED, tx -> ignoringError(accounts::debit));

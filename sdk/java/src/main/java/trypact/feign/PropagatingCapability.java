@@ -105,7 +105,7 @@ public final class PropagatingCapability implements Capability {
     };
   }
 
-  /** A Retryer builds each request from the same template, and so repeats the call. */
+  /** A Retryer builds each request from the same template, and so retries the call. */
   @Override
   public feign.Client enrich(feign.Client client) {
     return (request, options) -> {

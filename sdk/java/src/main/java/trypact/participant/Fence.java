@@ -140,7 +140,7 @@ final class Fence {
   }
 
   /**
-   * Repeats a routine in a new transaction, and returns what it finds stored. Each commit needs
+   * Calls a routine again in a new transaction, and returns what it finds stored. Each commit needs
    * this, because code that drops the commit's exception works until a commit fails.
    */
   String checkCommit(Envelope call, String routine, String... values) throws Exception {

@@ -222,7 +222,7 @@ class OutgoingCallTest {
   }
 
   @Test
-  void cutBodyPreventsTheCommitUntilTheCallIsRepeated() throws Exception {
+  void cutBodyPreventsTheCommitUntilTheCallIsRetried() throws Exception {
     for (Supplier<String> request : readingRequests()) {
       assertCannotCommit(INCOMPLETE, () -> sendWithCutBody(request, 2));
       assertCannotCommit(INCOMPLETE, () -> sendWithCutBody(request, CHUNKED));
@@ -291,7 +291,7 @@ class OutgoingCallTest {
   }
 
   @Test
-  void explicitIdNamesOneCallAndItsRepetitions() throws Exception {
+  void explicitIdNamesOneCallAndItsRetries() throws Exception {
     Service service = feign().target(Service.class, url);
     commit(
         () -> {

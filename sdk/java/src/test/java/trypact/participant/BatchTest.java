@@ -337,7 +337,7 @@ class BatchTest {
   }
 
   @Test
-  void commitInTheHandlerIsNeitherASuccessNorRepeated() throws Exception {
+  void commitInTheHandlerIsNeitherASuccessNorRetried() throws Exception {
     Batch.Step committing =
         call -> {
           write(call);
