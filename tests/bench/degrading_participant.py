@@ -8,13 +8,13 @@ import asyncio
 import signal
 import sys
 import tempfile
-import threading
 from typing import Any
 
 import trypact
 from trypact_coordinator.bootstrap import run
 
 from tests.support.calls import NoFence
+from tests.support.waiting import block_for
 
 NAME = "degrading"
 CALL_SECONDS = 0.01
@@ -28,7 +28,7 @@ class DelayingFence(NoFence):
     seconds = CALL_SECONDS
 
     def apply_once(self, calls: Any, work: Any) -> Any:
-        threading.Event().wait(self.seconds)
+        block_for(self.seconds)
         return super().apply_once(calls, work)
 
 

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import sys
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,7 @@ from tests.bench.transfer.loads import RELEASE_LOADS, USUAL, describe, installed
 from tests.bench.transfer.system import System
 from tests.support.language_services import run_tool
 from tests.support.repository import ROOT
+from tests.support.waiting import block_for
 from tests.system.upgrade.last_release import environment_of, extract_release, last_release
 
 COUNTED_TRANSFERS = 60
@@ -74,7 +74,7 @@ def sparse_counts(load: TransferLoad, processes: Processes, tree: Path) -> Itera
             system.prepare(load, 0.0)
             seen = []
             for _ in range(SPARSE_TRANSFERS):
-                time.sleep(ID_AGE_MAX_S)  # noqa: TID251
+                block_for(ID_AGE_MAX_S)
                 seen.append(system.count(load)[figure])
             system.audit(load)
         least.append(min(seen))

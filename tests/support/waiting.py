@@ -1,11 +1,9 @@
-"""The time limit of the tests, and polling for states that have no event."""
+"""The time limit of the tests, polling for states without an event, and deliberate delays."""
 
 import asyncio
 import inspect
-import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, TypeVar
 
 _FoundT = TypeVar("_FoundT")
@@ -38,7 +36,7 @@ def wait_until(
             ignored = error
         if time.monotonic() > deadline:
             raise TimeoutError(f"the condition is false after {seconds_max:g} s") from ignored
-        threading.Event().wait(period_s)
+        block_for(period_s)
 
 
 async def until(
@@ -57,10 +55,18 @@ async def until(
 
 
 async def last_for(seconds: float) -> None:
-    """Let a fault last. Never use this to wait for a condition."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await asyncio.Event().wait()
+    """Sleep, where the passing of time is the subject of the test.
+
+    Use it for a fault that must last, or for a handler that must be slow. The test must still pass
+    if the sleep takes much longer. Never use it to give other work time to finish, because that
+    fails on a busy machine; wait for an event, or poll with `until`.
+    """
+    await asyncio.sleep(seconds)
+
+
+def block_for(seconds: float) -> None:
+    """Do the same as `last_for`, in blocking code."""
+    time.sleep(seconds)  # noqa: TID251
 
 
 async def until_settled(client: Any, xid: str, *, seconds_max: float = SECONDS_MAX) -> Any:

@@ -3,7 +3,6 @@
 `tests/system/connections` has the failovers themselves.
 """
 
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,7 +20,7 @@ from trypact.fence import SqlAlchemyFence
 from tests.sdk.fence.stock import MYSQL_FAMILY, Shop, open_store, server_of
 from tests.support.databases import execute
 from tests.support.servers.proxy_thread import ProxyThread
-from tests.support.waiting import last_for
+from tests.support.waiting import block_for, last_for
 
 
 @pytest.fixture
@@ -99,7 +98,7 @@ def test_call_timeout_extends_the_deadline(
         if "async" in name:
             await_only(last_for(3))
         else:
-            threading.Event().wait(3)
+            block_for(3)
         return sleeping("DO SLEEP(3)" if is_mysql else "SELECT pg_sleep(3)")(handle)
 
     assert isinstance(shop.run("try", handler, timeout_ms=5_000), Ok)

@@ -2,7 +2,6 @@
 
 import json
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -28,6 +27,7 @@ from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, Re
 from trypact.testing._conformance_suite.target import Description, LocalTarget, RemoteTarget, Target
 
 from tests.support.http_participant import SECRET, served
+from tests.support.waiting import block_for
 
 
 @dataclass
@@ -190,7 +190,7 @@ async def test_case_does_not_take_late_answers_for_lock_waits(
     def credit(call: trypact.Call[Credit], connection: Connection) -> None:
         is_second_of_pair = call.branch_id in ("b4", "b6")
         if is_second_of_pair:
-            time.sleep(delay_s)  # noqa: TID251 (the late answer is the subject of the test)
+            block_for(delay_s)
         credit_unlocked(call, connection)
 
     assert_not_checked(await delivery_case(engine, credit, "id"), "the same row")
@@ -232,7 +232,7 @@ async def test_case_judges_a_handler_that_outlasts_the_shortest_slow_commit(
 
     def slowly(call: trypact.Call[Credit], connection: Connection) -> None:
         with lock:
-            time.sleep(pause_s)  # noqa: TID251 (the slow handler is the subject of the test)
+            block_for(pause_s)
             credit(call, connection)
 
     assert (await delivery_case(engine, slowly)).message == message

@@ -20,6 +20,9 @@ COLUMNS_MAX = 100
 
 # Virtual time: sleeping there takes no real time.
 VIRTUAL_TIME = ("tests/coordinator/sim/", "tests/shop/sim/")
+# Has the only helpers that sleep in real time.
+WAITING = "tests/support/waiting.py"
+SLEEP = re.compile(r"asyncio\.sleep\((?!0\)).+\)|(\w+\.)?Event\(\)\.wait\(.+\)")
 IMPURE = {
     "asyncio", "datetime", "grpc", "io", "logging", "os", "pathlib", "psycopg", "random",
     "secrets", "socket", "sqlite3", "structlog", "subprocess", "threading", "time", "uuid",
@@ -88,16 +91,19 @@ def no_todo_comments(source: Source) -> Iterator[str]:
 
 
 def tests_do_not_sleep(source: Source) -> Iterator[str]:
-    """Reject `asyncio.sleep` with a duration; ruff rejects `time.sleep`."""
-    if not source.is_test or source.path.startswith(VIRTUAL_TIME):
+    """Reject `asyncio.sleep` with a duration, and a timed wait for an event that is never set.
+
+    Ruff rejects `time.sleep`.
+    """
+    if not source.is_test or source.path.startswith(VIRTUAL_TIME) or source.path == WAITING:
         return
     for node in ast.walk(source.tree):
-        if (
-            isinstance(node, ast.Call)
-            and ast.unparse(node.func) == "asyncio.sleep"
-            and [ast.unparse(argument) for argument in node.args] != ["0"]
-        ):
-            yield source.at(node, "asyncio.sleep: wait for the event itself, or use virtual time")
+        if isinstance(node, ast.Call) and SLEEP.fullmatch(ast.unparse(node)):
+            yield source.at(
+                node,
+                f"{ast.unparse(node.func)} only sleeps: wait for the event itself, or use virtual "
+                f"time; if a delay is the subject of the test, see `last_for` in {WAITING}",
+            )
 
 
 def tests_are_not_imported(source: Source) -> Iterator[str]:

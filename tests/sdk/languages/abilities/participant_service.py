@@ -6,7 +6,6 @@ import json
 import logging
 import os
 import sys
-import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -23,6 +22,7 @@ from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.serving import make_server
 
 from tests.sdk.languages.values import TYPES, dataclass_of, engine_of
+from tests.support.waiting import block_for
 
 
 @dataclass
@@ -80,7 +80,7 @@ def work(call: Call[Work], connection: sa.Connection) -> object:
         case "later":
             raise trypact.RetryLater(1)
         case "sleep":
-            threading.Event().wait(0.6)
+            block_for(0.6)
     endings = {
         "false": False,
         "pend": trypact.PENDING,

@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from itertools import count
 from typing import Any
 
@@ -24,7 +25,8 @@ def middleware(get_response: Any) -> Any:
             if event in ("call", "return") and next(steps) == int(request.GET["step"]):
                 if fault == "kill":
                     os.kill(os.getpid(), signal.SIGKILL)
-                threading.Event().wait(2 * current.timeout)
+                # The fault is a stall. This project runs without the package `tests`.
+                time.sleep(2 * current.timeout)  # noqa: TID251
             return trace
 
         sys.settrace(trace if fault else None)
