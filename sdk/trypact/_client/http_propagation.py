@@ -121,8 +121,9 @@ def _call_in(request: Request) -> CallState | None:
 def _is_retry(request: Request) -> bool:
     """Return whether a request retries a call that has failed, as after a 401.
 
-    Such a request still has the call's headers. So does a request object that the application uses
-    twice, which is a second call after a success, or with another method or URL.
+    A retry still has the headers of its call. But so does a request object that the application
+    sends twice on purpose. It counts as a new call if the first request has succeeded, or if the
+    method or the URL differs.
     """
     call = _call_in(request)
     if call is None or call.has_succeeded:

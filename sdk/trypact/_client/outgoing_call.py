@@ -57,7 +57,8 @@ class OutgoingCall:
         # A worker thread has no current transaction, and passes that of its block.
         if scope.transaction not in (transaction, None):
             scope = Scope()
-        # Before Begin, whose replies come in any order: each run must give a call the same id.
+        # The call is registered before the Begin request is awaited. Concurrent calls resume from
+        # that wait in any order, and each run must give a call the same id.
         self._state = _register(transaction, scope, name, description)
 
     @classmethod

@@ -1,8 +1,11 @@
 """The current transaction, in its block and in the services that are called from there.
 
+In this module, a "call" is a service call: a request to another service, which joins the
+transaction. A "run" is one execution of a block.
+
 Branch ids must be unique across all these processes without coordination. So every outgoing call
 has an id, which prefixes the ids of the branches that its receiver adds: `reserve/hold`, or
-`reserve/Charge/freeze` one service further on. A duplicate call adds the same branches.
+`reserve/Charge/freeze` one service further on. A duplicate of the call adds the same branches.
 
 The id of a call is the same in every run of a block, whereas the id of the run is random. A call
 carries both, so that the coordinator can tell in which run a service has joined it.
@@ -31,7 +34,8 @@ CALL_ID_KEY = "trypact-call"
 RUN_ID_KEY = "trypact-run"
 SECRET_KEY = "trypact-secret"  # noqa: S105
 KEYS = frozenset({XID_KEY, CALL_ID_KEY, RUN_ID_KEY, SECRET_KEY})
-# In a longer call id, a digest replaces the last part, which leaves room for a branch's own id.
+# If a call id is longer than this, its last part is replaced by a digest, so that there is room
+# left for the id of a branch.
 _READABLE_BYTES_MAX = 32
 _DIGEST_BYTES = 6
 _RUN_ID_RANDOM_BYTES = 8
@@ -59,8 +63,8 @@ class CallState:
     is_optional: bool
     # An HTTP number or a gRPC name; None while the last request has no response.
     status: int | str | None = None
-    # The last request over a synchronous gRPC channel. Its callbacks would be too late, because
-    # gRPC runs them after the caller has its result.
+    # The future of the last request over a synchronous gRPC channel. Its status is read on demand,
+    # because gRPC runs a future's callbacks only after the caller has got the result.
     future: Any = None
     # The method and URL of each request of a propagating HTTP client, including redirects.
     targets: list[tuple[str, str]] = field(default_factory=list, repr=False)
@@ -271,7 +275,8 @@ class TransactionContext:
 
     def _claim_explicit_id(self, method: str, explicit_id: str) -> str:
         call_id = f"{self._prefix}{explicit_id}"
-        # The coordinator would take an equal branch of the second call for a duplicate.
+        # Two different calls must not share an id. If they added equal branches, the coordinator
+        # would treat the second branch as a duplicate, and never run it.
         if call_id in self._ids and self._explicit_calls.get(call_id) != method:
             raise InvalidRequest(
                 f"call_id {explicit_id!r} is in use in transaction {self.xid}, and the call of "

@@ -13,8 +13,8 @@ DEADLINE_MIN_MS = 60_000
 _CALL_TIMEOUTS = 4
 # The time between two statements of a transaction in which no code of the user runs.
 IDLE_MS = 5_000
-# A process that has missed IDLE_MS and is still alive gets its whole deadline for this long.
-# Otherwise a service whose event loop is often blocked could never commit.
+# After a transaction has exceeded IDLE_MS, this process may be idle until its deadline for this
+# many seconds. Otherwise a service whose event loop is often blocked could never commit.
 _LENIENCE_S = 300.0
 # The longest wait of a call for a lock; the default of MySQL is 50 s.
 LONG_LOCK_WAIT_MS = 4_000
@@ -32,8 +32,8 @@ class TimeLimits(NamedTuple):
     deadline_ms: int = _UNLIMITED_MS
     # Between two statements.
     idle_ms: int = _UNLIMITED_MS
-    # For each lock on PostgreSQL. Without it, the waiting sessions of a frozen process would take
-    # over a lock in turn, and each keep it for `idle_ms`.
+    # The timeout for each lock on PostgreSQL. Without it, the waiting sessions of a frozen process
+    # would get a lock one after another, and each would keep it for `idle_ms`.
     lock_ms: int = _UNLIMITED_MS
     mysql_lock_wait_s: int = _UNLIMITED_MS // 1_000
 

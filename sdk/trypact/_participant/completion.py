@@ -43,8 +43,8 @@ logger = logging.getLogger("trypact.participant")
 # raises Refuse.
 Effect = Callable[[Any], Any]
 
-# These errors of a report are only logged, because the completion has committed. The transaction
-# is unknown in a run of `trypact conformance`.
+# These errors of a report are only logged, because the completion has already committed.
+# UnknownTransaction occurs during `trypact conformance`, whose transactions no coordinator has.
 _REPORT_ERRORS = (CoordinatorUnavailable, OutcomeUnknown, UnknownTransaction)
 
 

@@ -29,16 +29,19 @@ from trypact.v1 import registry_pb2, registry_pb2_grpc
 logger = logging.getLogger("trypact.participant")
 
 RPC_TIMEOUT_S = 5.0
-# Of a heartbeat if there are several coordinators. Three heartbeats must not be lost in a row.
+# The timeout of a heartbeat if there are several coordinators. It is short, so that the instance
+# switches to another coordinator before it has missed three heartbeats.
 FAILOVER_TIMEOUT_S = 2.0
 DEREGISTER_TIMEOUT_S = 1.0
 BACKOFF_BASE_S = 0.1
 BACKOFF_CAP_S = 3.0
-# The coordinator's ping after a registration has a timeout of 2 s.
+# How long the instance waits for the coordinator's ping after a registration, before it logs a
+# warning. That ping has a timeout of 2 s.
 PING_WAIT_S = 5.0
 # Pings between the heartbeats find a silent connection before a heartbeat waits for it.
 _IDLE_PINGS = ("grpc.keepalive_permit_without_calls", 1)
-# The default heartbeat timeout, after which the coordinator sends no calls either.
+# How long a call key stays valid while no heartbeat confirms it. This equals the default heartbeat
+# timeout, after which the coordinator stops sending calls anyway.
 UNCONFIRMED_KEY_S = 15.0
 _LOOPBACK = ("127.", "localhost:", "[::1]:")
 _LISTEN_ON_ALL = (
@@ -83,7 +86,7 @@ class Registration:
         on_call_key: Callable[[str], None] = lambda key: None,
         server_name: Callable[[str], str] = lambda endpoint: "",
     ) -> None:
-        # Without the time, so that a route is used until it fails.
+        # The time is always given as 0, so that a route never expires and is used until it fails.
         self._routes = Routes(coordinator, 0.0, random.random)
         self._route = self._routes.current(0.0)
         self._request = request
@@ -186,10 +189,11 @@ class Registration:
         self._on_call_key(key)
 
     def _discard_revoked_key(self, error: Exception) -> None:
-        """Stop accepting the call key of a rejected token, because a thief may have both.
+        """Stop accepting the call key once its token is rejected, because a thief may have both.
 
-        The key remains for a while if another token is rejected, such as that of a half-written
-        file. It cannot remain for ever, because its own token may be revoked meanwhile.
+        If the rejected token is not the one that obtained the key, as with a half-written token
+        file, the key stays valid for `UNCONFIRMED_KEY_S`. It cannot stay valid forever, because its
+        own token may be revoked in the meantime.
         """
         is_denied = isinstance(error, grpc.aio.AioRpcError) and error.code() in _DENIALS
         is_old = asyncio.get_running_loop().time() > self._key_confirmed_at + UNCONFIRMED_KEY_S
@@ -237,7 +241,8 @@ class Registration:
             self._ping_timer = asyncio.get_running_loop().call_later(PING_WAIT_S, self._check_ping)
         self._set_call_key(reply.call_key)
         self._store_position(reply.journal_position)
-        # Measures the difference of the clocks, and reports it to the coordinator.
+        # The first heartbeat measures the difference between the clocks, and the second one reports
+        # it to the coordinator.
         for _ in range(2):
             await self._renew()
         self.registered.set()
@@ -305,7 +310,8 @@ class Registration:
     def _store_position(self, position: registry_pb2.JournalPosition) -> None:
         """Keep the highest position of the coordinator's journal, to report it from now on.
 
-        So a coordinator notices that an older backup of its journal was restored.
+        A coordinator whose own position is lower then detects that its journal was restored from an
+        older backup.
         """
         known = self._request.journal_position
         if position.incarnation != known.incarnation or position.batch >= known.batch:

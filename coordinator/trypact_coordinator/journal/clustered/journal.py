@@ -31,8 +31,8 @@ from trypact_coordinator.ports import AppendResult, Term, Write, WriteStatus
 _STATEMENT_BYTES_MAX = 8 * 1024 * 1024
 # After so many heartbeats, their numbers show a loss of the last batch, whose rows may be pruned.
 _HEARTBEATS_AFTER_BATCH = 100
-# A commit other than a batch is retried for this long while its row is locked. Each pause is a
-# multiple of the attempt's time, during which batches have waited.
+# A commit other than a batch is retried for this long while its row is locked. Batches have to wait
+# during each attempt, so the pause after an attempt is a multiple of its duration.
 _LOCKED_S_MAX = 30
 _LOCKED_PAUSE_FACTOR = 10
 _POOL_SIZES = {Pool.REQUESTS: 3, Pool.MAINTENANCE: 1, Pool.SEARCHES: 2, Pool.LEASES: 1}

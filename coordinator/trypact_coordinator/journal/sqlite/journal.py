@@ -158,7 +158,7 @@ class SqliteJournal(SqlJournal):
             os.close(self._lock)
             self._lock = None
 
-    async def _run(
+    async def _run_and_check_files(
         self, thread: ThreadPoolExecutor | None, function: Callable[..., _ResultT], *arguments: Any
     ) -> _ResultT:
         """Return the result of a function. Raises OwnershipLost if the files have changed."""
@@ -181,9 +181,10 @@ class SqliteJournal(SqlJournal):
 
     async def append(self, batch: Sequence[Write]) -> AppendResult:
         check_batch(batch)
-        # The rows are encoded here: the thread would have to wait for the interpreter's lock.
+        # The rows are encoded on the event loop, because the writer's thread would have to compete
+        # for the interpreter's lock to do it.
         rows = rows_of(batch)
-        statuses, time = await self._run(self._write_thread, self._append, rows)
+        statuses, time = await self._run_and_check_files(self._write_thread, self._append, rows)
         return append_result(batch, statuses, time)
 
     def _append(self, rows: Sequence[Row]) -> tuple[dict[str, WriteStatus], int]:
@@ -268,7 +269,7 @@ class SqliteJournal(SqlJournal):
         """Return at once, because every commit waits for the disk."""
 
     async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
-        await self._run(self._write_thread, self._prune, closed)
+        await self._run_and_check_files(self._write_thread, self._prune, closed)
 
     def _prune(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
         outcomes = [astuple(row) for row in outcome_rows(closed)]
@@ -280,7 +281,7 @@ class SqliteJournal(SqlJournal):
         return int((await self.fetch("read_term", {}))[0][3])
 
     async def commit(self, statements: Sequence[Statement], *audit: AuditEntry | None) -> int:
-        return await self._run(self._write_thread, self._commit, statements, audit)
+        return await self._run_and_check_files(self._write_thread, self._commit, statements, audit)
 
     def _commit(self, statements: Sequence[Statement], audit: Sequence[AuditEntry | None]) -> int:
         returned = 0
@@ -307,7 +308,7 @@ class SqliteJournal(SqlJournal):
 
     async def _read(self, sql: str, parameters: dict[str, Any], pool: Pool) -> Sequence[Any]:
         thread, reader = self._read_threads.get(pool), self._readers.get(pool)
-        return await self._run(thread, self._fetch, reader, sql, parameters)
+        return await self._run_and_check_files(thread, self._fetch, reader, sql, parameters)
 
     def _fetch(
         self, connection: sqlite3.Connection | None, sql: str, parameters: dict[str, Any]

@@ -59,7 +59,7 @@ class AsyncPsycopg(Psycopg):
 
 
 class SyncPsycopg(Psycopg):
-    """Sync connections, whose transaction status shows without a savepoint what a handler did."""
+    """Sync connections. They need no savepoint, because their status shows the guard enough."""
 
     watches_statements = True
 
@@ -78,7 +78,8 @@ class SyncPsycopg(Psycopg):
         cursor_factory: type = connection.cursor_factory
 
         def rollback() -> None:
-            # Allowed, since a refusal may follow. Any other answer is then an error.
+            # A rollback is allowed, because the handler may refuse afterwards. Any other answer
+            # then becomes an error.
             transaction.note_violation(ENDED_TRANSACTION)
             # Such a block would now commit by itself, instead of being a savepoint.
             attributes["transaction"] = lambda *_, **__: transaction.reject(ENDED_TRANSACTION)

@@ -1,12 +1,14 @@
 """Sends trypact's own statements through psycopg in one round trip, without cursors.
 
-psycopg's pipeline waits for the answer to BEGIN, and writes each statement separately. That costs
-CPU time, and a process that froze between two writes would keep its locks: PostgreSQL does not
-count a session as idle before the Sync. This module uses `psycopg.pq` instead. It shares psycopg's
-private cache of prepared statements, because psycopg deallocates all of them after an error.
+psycopg's own pipeline mode waits for the answer to BEGIN, and writes each statement separately.
+That costs CPU time. It is also unsafe: a process that froze between two writes would keep its
+locks, because PostgreSQL's idle timeout does not start before the pipeline's Sync message. This
+module therefore uses `psycopg.pq` directly. It shares psycopg's private cache of prepared
+statements, because psycopg deallocates all statements of a session after an error.
 
-Each step of a pipeline releases the interpreter's lock, which another worker then takes. So the
-first statement of a transaction, its savepoints and its end are each one blocking call of libpq.
+Even this pipeline releases the interpreter's lock at each step, and then has to wait while another
+worker holds it. So the most frequent commands bypass it: the first statement of a transaction, its
+savepoints and its end are each one blocking call of libpq.
 """
 
 import re
@@ -31,7 +33,8 @@ from trypact._database.queries import Result
 
 Statements = Iterable[tuple[str | bytes, Parameters | None]]
 _Driver = Connection[object] | AsyncConnection[object]
-# psycopg waits in Python if gevent has patched the process, where libpq would block all greenlets.
+# Whether blocking calls of libpq are allowed. Under gevent they would block all greenlets; psycopg
+# detects that case, and then does not use its wait function in C.
 _MAY_BLOCK = getattr(waiting.wait, "__name__", "") == "wait_c"
 
 
@@ -43,7 +46,8 @@ def run_directly(
     if pgconn.pipeline_status:
         return None
     if parameters is None:
-        # After an error, a cursor's ROLLBACK deallocates the statements, which may be outdated.
+        # After an error, a ROLLBACK must go through a cursor, so that psycopg deallocates its
+        # prepared statements, which may be outdated.
         is_intact = pgconn.transaction_status == TransactionStatus.INTRANS
         if not (_MAY_BLOCK and is_intact and text.isascii()):
             return None
@@ -61,15 +65,16 @@ def run_directly(
 
 
 def replace_once(connection: Connection[object], method: str) -> None:
-    """Let the next `commit` or `rollback`, which a library calls after its listeners, run directly.
+    """Make the connection's next `commit` or `rollback` bypass psycopg's own method.
 
-    psycopg's `rollback` would deallocate all prepared statements of the session, at each refusal.
+    The library still calls that method, so that its listeners run as usual. psycopg's own
+    `rollback` would deallocate all prepared statements of the session at each refusal.
     """
 
     def end() -> None:
         delattr(connection, method)
         if method == "commit" and connection.pgconn.transaction_status == TransactionStatus.INERROR:
-            # An error of the driver, because Django rolls back only after those.
+            # This must be an error of the driver, because Django rolls back only after those.
             raise InFailedSqlTransaction(f"{COMMIT_HOOK} {HID_DATABASE_ERROR}")
         if not run_directly(connection, method.upper(), None):
             getattr(connection, method)()
@@ -88,8 +93,9 @@ def _begin_and_execute(
 ) -> bytes | None:
     """Return the SQL that runs a prepared statement; None if psycopg would not prepare it yet.
 
-    It takes only texts and integers. That also excludes the claim on an application's connection,
-    whose limits are None, and which may lead to a pooler that renames prepared statements.
+    The values are written as literals, so only strings and integers are supported. That
+    deliberately excludes the claim on an application's own connection, whose limits are None: such
+    a connection may lead to a pooler that renames prepared statements.
     """
     pgconn, cache = connection.pgconn, connection._prepared  # noqa: SLF001
     query, names = _numbered(text)

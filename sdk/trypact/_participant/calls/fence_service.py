@@ -111,7 +111,8 @@ class FenceService:
             return InspectResponse(error=_error(why))
         if databases := self._databases_for(request):
             return InspectResponse(databases=databases)
-        # Another connection may work, so reading the fence does not show that calls would work.
+        # A ping fails if all workers hang. Reading the fence would use another connection, and
+        # could succeed although no call would.
         if _is_ping(request) and self._runner.is_blocked(request.database):
             why = _BLOCKED.format(self._runner.workers)
             self._outage_log.warn(f"{self._runner.actions.participant}: a ping failed", why)
@@ -247,7 +248,9 @@ class FenceService:
             with self._context():
                 return query()
 
-        # A thread outlasts a cancelled request, so a database that hangs would otherwise take all.
+        # The lock is held until the thread ends, even if the request is cancelled earlier.
+        # Otherwise each new request to a database that hangs would occupy another thread, until
+        # none is left.
         await turn.acquire()
         running = asyncio.get_running_loop().run_in_executor(self._thread, run_in_context)
         running.add_done_callback(partial(_end_turn, turn))

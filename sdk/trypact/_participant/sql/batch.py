@@ -1,13 +1,15 @@
-"""The batch handler that runs the statements of one or many calls.
+"""Runs the statements of a batch of calls in one local transaction.
 
-The runs of all calls are sorted by their rows, so that instances cannot deadlock. A call therefore
-cannot have a savepoint of its own. If it fails after it has changed a row, as an order with a
-sold-out line does, the whole attempt is rolled back, and the batch makes another attempt.
+A call has one `Run` for each row that it changes, such as each line of an order. The runs of all
+calls are sorted by row, so that concurrent instances lock rows in the same order and cannot
+deadlock. This interleaves the calls, so no call can have a savepoint of its own. If a call fails
+after it has changed a row, as an order with one sold-out line does, the whole attempt is rolled
+back, and the batch makes another attempt.
 
-All answers come from the attempt that commits, because any other has seen changes that were rolled
-back. So a failed order stays in the next attempt, but only with its failed line. If that line
-changes no row there either, the order is refused, and nothing has to be undone. See
-docs/decisions/0060-refused-orders-in-a-batch.md.
+All answers come from the attempt that commits, because the other attempts have seen changes that
+were then rolled back. A failed order therefore takes part in the next attempt, but only with its
+failed line. If that line again changes no row, the order is refused, and nothing has to be undone.
+See docs/decisions/0060-refused-orders-in-a-batch.md.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,7 +21,8 @@ from trypact._participant.sql.execution import Execution, Returned, Run, Unprove
 from trypact.errors import Refuse
 from trypact.fence._rules import RUN_INDIVIDUALLY, Rerun
 
-# Each attempt may pass a last piece on to an order that then fails at another line.
+# One retry may not be enough: a rollback can free the last piece for another order, which takes it
+# and then fails at a different line.
 ATTEMPTS_MAX = 3
 _SAVEPOINT = "SAVEPOINT trypact_batch"
 _ROLLBACK = f"ROLLBACK TO {_SAVEPOINT}"
@@ -79,7 +82,8 @@ def run_batch(executions: Sequence[Execution | None], transaction: SqlTransactio
 
 
 def _answer(entry: _Entry, transaction: SqlTransaction) -> _Answer:
-    # Even a violated constraint may be caused by the batch, whose calls share `now()`.
+    # An error is not turned into a refusal here, not even a violated constraint. The batch may have
+    # caused it, for example because its calls share one value of `now()`.
     if entry.has_error:
         return RUN_INDIVIDUALLY
     try:
@@ -102,10 +106,12 @@ def _run_attempts(
     if not runs:
         # The operations of counters may have nothing to change.
         return entries
-    # A lone statement saves the savepoint, and fails its whole transaction instead.
+    # A single statement needs no savepoint, which saves a command. If it has to be undone, the
+    # whole local transaction is rolled back instead.
     prelude = [_SAVEPOINT] if is_shared or runs > 1 else []
-    # PostgreSQL aborts a transaction at its first error. Only after an error does each run get a
-    # savepoint and a round trip of its own, which shows the failing calls.
+    # PostgreSQL aborts a transaction at its first error. The runs are first sent together, in one
+    # round trip. Only if that fails are they sent again one by one, each behind a savepoint, to
+    # find out which calls fail.
     together = transaction.backend.aborts_at_error
     for remaining in reversed(range(ATTEMPTS_MAX)):
         try:
@@ -147,13 +153,18 @@ def _next_attempt(
             continue
         elif run := _run_that_fails_again(entry, undone):
             yield _Entry(entry.position, entry.execution._replace(runs=[run]), is_partial=True)
-        # In the last attempt, another failure would make all calls run individually.
+        # A failed call is left out of the last attempt, because a further failure there would make
+        # all calls run individually.
         elif not is_last and (_has_lost_to_neighbour(entry, undone) or not entry.changed_rows()):
             yield entry.restarted()
 
 
 def _run_that_fails_again(entry: _Entry, undone: Mapping[_Row, int]) -> Run | None:
-    """Return a failed run that has seen no undone change, of its own call or of an earlier one."""
+    """Return a failed run whose failure does not depend on a change that is rolled back.
+
+    Such a run will probably fail again, so the next attempt needs only this run to prove the
+    refusal.
+    """
     if entry.execution.plan.reads_other_rows:
         return None
     # A trial has a meaning only after the run before it.
@@ -164,7 +175,10 @@ def _run_that_fails_again(entry: _Entry, undone: Mapping[_Row, int]) -> Run | No
 
 
 def _has_lost_to_neighbour(entry: _Entry, undone: Mapping[_Row, int]) -> bool:
-    """Whether a run has failed on a row that an earlier call had changed before it failed too."""
+    """Whether a run has failed on a row that an earlier, also failed call had changed.
+
+    The rollback undoes that change, so this call may succeed in the next attempt.
+    """
     rows = (run.lock_order for run in entry.failed_runs())
     return any(row in undone and undone[row] < entry.position for row in rows)
 

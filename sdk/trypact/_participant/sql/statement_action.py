@@ -1,7 +1,8 @@
 """The statements of an action, which are checked together.
 
-A Try fails if its Confirm or Cancel would lack a value or alter one. These two are not checked
-themselves, because they have to finish whatever a Try has accepted.
+A Try fails if its Confirm or Cancel would lack a parameter, or if a column would alter one of their
+values. A Confirm or Cancel is not checked when it arrives, because it has to finish whatever its
+Try has accepted.
 """
 
 import dataclasses
@@ -69,7 +70,8 @@ class Statement:
         if call.operation not in AFTER_TRY:
             action.check_request(call, transaction)
         execution = action.execution(call, "", transaction)
-        # The caller may catch the refusal, and commit.
+        # The savepoint undoes the statement's changes after a refusal, because the calling handler
+        # may catch that refusal and commit.
         transaction.send(_SAVEPOINT)
         try:
             result = execution.send_alone(transaction)
@@ -88,7 +90,7 @@ class Statement:
         try:
             parsed = parse(declared, backend)
         except NotUnderstood as error:
-            # The branch has to finish.
+            # This is only a warning, because a Confirm or Cancel must be able to finish its branch.
             message = "%s %s runs with the checks of another dialect: %s"
             logger.warning(message, name, operation, error)
             parsed = parse_in_any_dialect(declared)
@@ -234,7 +236,8 @@ class StatementAction:
         try:
             _check(plans, call, result, connection)
         except (UnfitValue, ParticipantError):
-            # A migration may have removed the cause, so only the present catalog can fail a call.
+            # The cached plans may predate a migration that has removed the cause. So the catalog is
+            # read again, and the call fails only if the problem still exists.
             plans = self._planner.renewed(call.database, read_on(connection))
             _check(plans, call, result, connection)
         return plans
@@ -274,7 +277,8 @@ def _check(
                 "plain handler"
             )
         for name, problem in plan.inexact_ids.items():
-            # Two ids in lower case differ in any collation.
+            # The column's collation may ignore case. That is harmless for ids in lower case,
+            # because no two of them differ only in case.
             value: str = getattr(call, name)
             if value != value.lower():
                 raise UnfitTable(problem.about(f"{call.action} {call.operation}:"))
