@@ -239,8 +239,12 @@ export class Participant<C> {
     const { call } = request;
     const isForFence = request.isForFence && this.#actions.serves(request.participant);
     const route = isForFence ? FENCE_ROUTE : this.#actions.routeOf(call);
+    if (!route) {
+      const cause = new Error("no handler serves this action, kind and operation");
+      this.#log(`trypact: ${failureMessage(request)}`, cause);
+      return replyWith(JSON.stringify({ error: "no_handler" }));
+    }
     try {
-      if (!route) throw new Error("no handler serves this action, kind and operation");
       if (this.#chooseDatabase && !call.database) {
         return replyWith(stringify(await this.#choose(route, request)));
       }
@@ -254,7 +258,7 @@ export class Participant<C> {
         return retryAfter(1000 * error.delaySeconds(call.attempt), error.message);
       }
       this.#log(`trypact: ${failureMessage(request)}`, error);
-      const failure = route ? failureOf(error) : { error: "no_handler" };
+      const failure = failureOf(error);
       const details = "exception" in failure ? detailsOf(error) : undefined;
       return replyWith(JSON.stringify({ ...failure, exception_details: details }));
     }
@@ -267,14 +271,20 @@ export class Participant<C> {
       const call = await parsed(route, request, request.call);
       const name = (await this.#chooseDatabase!(call)) ?? "";
       if (this.#databases.has(name)) return { database: name };
-      throw new Refuse(`UNKNOWN_DATABASE: no database is named ${stringify(name).slice(0, 80)}`);
+      const reason = `UNKNOWN_DATABASE: no database is named ${stringify(name).slice(0, 80)}`;
+      return withoutDatabase(request, new Refuse(reason));
     } catch (error) {
       if (!(error instanceof Refuse)) throw error;
-      // A Try runs only after the coordinator has stored a name.
-      if (request.call.operation === "cancel" && !request.wasTried) return { ok: null };
-      return { refused: error.reason, failed: true };
+      return withoutDatabase(request, error);
     }
   }
+}
+
+/** Answers a call that belongs in no database. */
+function withoutDatabase(request: CallRequest, refusal: Refuse): object {
+  // A Try runs only after the coordinator has stored a name, so this Cancel has nothing to undo.
+  if (request.call.operation === "cancel" && !request.wasTried) return { ok: null };
+  return { refused: refusal.reason, failed: true };
 }
 
 /** Reads a body, but stops after the limit. */

@@ -101,34 +101,12 @@ record CoordinatorHttp(
         Exception last;
         try {
           Answer answer = send(request, Math.min(ATTEMPT_NS, end - System.nanoTime()));
-          int status = answer.status();
           pause += answer.retryAfter().toNanos();
-          if (status == 200 && answer.body().has(expected)) {
+          if (answer.status() == 200 && answer.body().has(expected)) {
             return answer.body();
           }
-          // The settlement may need an operator or a slow refund, so a retry would only delay the
-          // caller.
-          if (status == 202 && answer.body().path("stuck_after_decision").asBoolean()) {
-            String why =
-                answer.body().path("decision").asText().equals("cancel")
-                    ? "a Cancel is stuck or pending"
-                    : "the transaction is decided, but stuck and not settled";
-            throw new OutcomeUnknown(xid, url, new IOException(why));
-          }
-          if (status < 400 || !answer.body().has("code")) {
-            throw new IOException("status " + status + " without a final answer");
-          }
-          TrypactException error = errorOf(xid, answer.body());
-          if (error instanceof TransactionCancelled || FINAL.contains(error.code())) {
-            throw error;
-          }
-          // Waiting for a participant that is down would hold the reservations of other branches.
-          boolean isDown = error.code().equals("PARTICIPANT_UNAVAILABLE");
-          if (isDown || (status < 500 && status != 429 && status != 408)) {
-            throw mayHaveRun && body != null ? new OutcomeUnknown(xid, url, error) : error;
-          }
-          mayHaveRun |= status >= 500;
-          last = error;
+          last = retryableFailure(xid, answer, mayHaveRun && body != null);
+          mayHaveRun |= last instanceof IOException || answer.status() >= 500;
         } catch (IOException error) {
           mayHaveRun = true;
           last = error;
@@ -142,6 +120,38 @@ record CoordinatorHttp(
       Thread.currentThread().interrupt();
       throw new OutcomeUnknown(xid, url, error);
     }
+  }
+
+  /**
+   * Returns why an answer is not the expected one, if a retry may help. Otherwise it throws the
+   * exception for the caller.
+   *
+   * @param mayHaveChanged whether an earlier attempt may have changed the transaction
+   * @return an IOException if the answer does not show whether the request has run
+   */
+  private Exception retryableFailure(String xid, Answer answer, boolean mayHaveChanged) {
+    int status = answer.status();
+    // The settlement may need an operator or a slow refund, so a retry would only delay the caller.
+    if (status == 202 && answer.body().path("stuck_after_decision").asBoolean()) {
+      String why =
+          answer.body().path("decision").asText().equals("cancel")
+              ? "a Cancel is stuck or pending"
+              : "the transaction is decided, but stuck and not settled";
+      throw new OutcomeUnknown(xid, url, new IOException(why));
+    }
+    if (status < 400 || !answer.body().has("code")) {
+      return new IOException("status " + status + " without a final answer");
+    }
+    TrypactException error = errorOf(xid, answer.body());
+    if (error instanceof TransactionCancelled || FINAL.contains(error.code())) {
+      throw error;
+    }
+    // Waiting for a participant that is down would hold the reservations of other branches.
+    boolean isDown = error.code().equals("PARTICIPANT_UNAVAILABLE");
+    if (isDown || (status < 500 && status != 429 && status != 408)) {
+      throw mayHaveChanged ? new OutcomeUnknown(xid, url, error) : error;
+    }
+    return error;
   }
 
   /**

@@ -223,16 +223,10 @@ public final class Participant {
       batch = BatchRequest.isBatch(bytes) ? BatchRequest.parse(bytes) : null;
       call = batch != null ? batch.first() : new CallRequest(bytes, headers.apply("traceparent"));
       if (!mayCall.test(call.participant())) {
-        throw new SecurityException("the call key belongs to another participant");
+        return rejectUnauthenticated(headers, bytes, "the call key belongs to another participant");
       }
     } catch (SecurityException error) {
-      if (signatures.lacksCallKey() && headers.apply("webhook-signature") != null) {
-        // Without Retry-After, so that the coordinator calls another instance.
-        return error(503, "not_registered");
-      }
-      String hint = bytes.length == 0 ? "; the body is empty, or a filter has read it" : "";
-      LOG.log(WARNING, "rejected a call: " + error.getMessage() + hint);
-      return error(401, "invalid_signature");
+      return rejectUnauthenticated(headers, bytes, error.getMessage());
     } catch (JsonProcessingException error) {
       return error(400, "invalid_json");
     } catch (BatchRequest.Invalid error) {
@@ -244,6 +238,16 @@ public final class Participant {
     }
     String body = batch.responseBody(answersOf(batch));
     return new Response(200, Map.of("content-type", "application/json-seq"), body);
+  }
+
+  private Response rejectUnauthenticated(UnaryOperator<String> headers, byte[] body, String why) {
+    if (signatures.lacksCallKey() && headers.apply("webhook-signature") != null) {
+      // Without Retry-After, so that the coordinator calls another instance.
+      return error(503, "not_registered");
+    }
+    String hint = body.length == 0 ? "; the body is empty, or a filter has read it" : "";
+    LOG.log(WARNING, "rejected a call: " + why + hint);
+    return error(401, "invalid_signature");
   }
 
   /** Returns no answers after a failure, so that the coordinator sends each call alone. */
@@ -518,26 +522,32 @@ public final class Participant {
      */
     private JsonNode choose(Route<?> route) throws IOException {
       hasEntered = true; // The function fails as a handler does.
-      ObjectNode answer = Json.MAPPER.createObjectNode();
       try {
         var call =
             new Call<>(
                 request, request.payload(client.payloads(), route.type()), null, client.payloads());
         String name = Objects.requireNonNullElse(chooser.apply(call), "");
         if (name.isEmpty() || databases.get(name) == null) {
-          throw new Refuse("UNKNOWN_DATABASE: no database is named \"" + name + "\"");
+          return withoutDatabase(
+              new Refuse("UNKNOWN_DATABASE: no database is named \"" + name + "\""));
         }
         if (!name.matches(DATABASE_NAME)) {
           throw new IllegalStateException(
               "rename the database " + name + " to match " + DATABASE_NAME);
         }
-        return answer.put("database", name);
+        return Json.MAPPER.createObjectNode().put("database", name);
       } catch (Refuse refusal) {
-        // No Try runs before its database is stored, so this Cancel has nothing to undo.
-        return request.is(CANCEL) && !request.field("tried").asBoolean()
-            ? answer.putNull("ok")
-            : answer.put("refused", refusal.getMessage()).put("failed", true);
+        return withoutDatabase(refusal);
       }
+    }
+
+    /** Answers a call that belongs in no database. */
+    private JsonNode withoutDatabase(Refuse refusal) {
+      ObjectNode answer = Json.MAPPER.createObjectNode();
+      // No Try runs before its database is stored, so this Cancel has nothing to undo.
+      return request.is(CANCEL) && !request.field("tried").asBoolean()
+          ? answer.putNull("ok")
+          : answer.put("refused", refusal.getMessage()).put("failed", true);
     }
 
     /**
