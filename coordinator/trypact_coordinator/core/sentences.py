@@ -103,7 +103,7 @@ def cancel_reason(tx: Transaction, *, conceals: bool = False) -> str:
         case CancelCause.OPERATOR:
             return f"by {why.actor}: {why.detail}"
         case CancelCause.NEVER_STARTED:
-            caller = repr(why.actor) if why.actor else "GetDecision"
+            caller = repr(why.actor) if why.actor else "a request"
             return f"{caller} cancelled it before it was started"
         case CancelCause.CLOCK_STEP:
             return "the journal's clock was set forward beyond the deadline"

@@ -238,7 +238,7 @@ class _CancelCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CancelCau
     """The initiator rolled it back."""
     CANCEL_CAUSE_OPERATOR: _CancelCause.ValueType  # 6
     CANCEL_CAUSE_NEVER_STARTED: _CancelCause.ValueType  # 7
-    """GetDecision cancelled its xid before any request started it."""
+    """a request cancelled its xid before any request started it."""
     CANCEL_CAUSE_CLOCK_STEP: _CancelCause.ValueType  # 8
     """The journal's clock was set forward beyond the deadline."""
     CANCEL_CAUSE_LOST_HISTORY: _CancelCause.ValueType  # 9
@@ -261,7 +261,7 @@ CANCEL_CAUSE_ROLLBACK: CancelCause.ValueType  # 5
 """The initiator rolled it back."""
 CANCEL_CAUSE_OPERATOR: CancelCause.ValueType  # 6
 CANCEL_CAUSE_NEVER_STARTED: CancelCause.ValueType  # 7
-"""GetDecision cancelled its xid before any request started it."""
+"""a request cancelled its xid before any request started it."""
 CANCEL_CAUSE_CLOCK_STEP: CancelCause.ValueType  # 8
 """The journal's clock was set forward beyond the deadline."""
 CANCEL_CAUSE_LOST_HISTORY: CancelCause.ValueType  # 9

@@ -646,8 +646,9 @@ def _action_closed(tx: Transaction) -> str:
     why = tx.cancellation
     if why and why.last_answer is AnswerKind.PENDING and (pending := tx.branch(why.branch_id)):
         return (
-            f"Find out why {pending.spec.participant} did not report the result of "
-            f"{pending.spec.action} before the deadline. {_PENDING_IS_NO_RETRY}"
+            "An unpaid order normally ends this way. Otherwise, find out why "
+            f"{pending.spec.participant} did not report the result of {pending.spec.action} before "
+            f"the deadline. {_PENDING_IS_NO_RETRY}"
         )
     if failed := tx.branch(tx.failed_branch_id):
         return f"Fix {failed.spec.participant}, so that later transactions do not fail too."
