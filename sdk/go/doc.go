@@ -6,7 +6,8 @@
 // branch gets a Confirm; otherwise a Cancel releases its reservation. The coordinator records
 // that decision, and retries each Confirm or Cancel until it succeeds.
 //
-// The module's README builds a participant and a checkout step by step.
+// The module's README builds a participant and a checkout step by step. The guides in the
+// repository's folder docs/go cover the other topics.
 //
 // # Starting a transaction
 //

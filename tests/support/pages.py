@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from tests.support.repository import ROOT, texts
+from tests.support.repository import ROOT, read, texts
 
 
 @dataclass(frozen=True)
@@ -27,6 +27,13 @@ def sections(page: str) -> dict[str, list[Block]]:
         else:
             found[heading].append(Block(match[2], match[3]))
     return found
+
+
+def library_documentation(language: str) -> str:
+    """Return the README of the library for a language, followed by its guides."""
+    guides = [page.text for page in texts(".md") if page.path.startswith(f"docs/{language}/")]
+    assert guides, f"docs/{language} has no pages"
+    return "\n".join([read(f"sdk/{language}/README.md").text, *guides])
 
 
 def files(blocks: list[Block]) -> dict[str, str]:

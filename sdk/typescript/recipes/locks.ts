@@ -1,4 +1,4 @@
-// The actions of tests/sdk/languages/test_locks.py: the README's mistake, and its two repairs.
+// The actions of tests/sdk/languages/test_locks.py: the guide's mistake, and its two repairs.
 
 import type pg from "pg";
 import { type Call, Participant, Refuse } from "trypact";

@@ -1,4 +1,4 @@
-// Fragments of the README, which are only compiled.
+// Fragments of the guides, which are only compiled.
 
 import pg from "pg";
 

@@ -37,7 +37,7 @@ const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
 /** Runs a function in the asynchronous context of this module, which has no transaction. */
 const detached = AsyncResource.bind(<R>(work: () => R) => work());
 
-/** The README's function for a client that does not propagate. */
+/** The guide's function for a client that does not propagate. */
 async function post(url: string, headers: Record<string, string>, body: string, id?: string) {
   const call = beginCall(`POST ${new URL(url).pathname}`, { id });
   call.writeHeaders(headers);

@@ -121,7 +121,7 @@ def start_seats(database_url: str) -> Service:
 
 
 def typescript_recipes_command(program: str) -> list[str | Path]:
-    """Build the programs with the README's recipes, and return the command of one."""
+    """Build the programs with the guides' recipes, and return the command of one."""
     build_typescript()
     assert (TS_RECIPES / "node_modules").is_dir(), "packages are missing: run tools/servers.sh"
     build_once("typescript-recipes", lambda: npm(TS_RECIPES, "run", "build"))
@@ -129,6 +129,6 @@ def typescript_recipes_command(program: str) -> list[str | Path]:
 
 
 def start_typescript_recipes(database_url: str, coordinator_url: str) -> Service:
-    """Build and start the service with the README's recipes. Needs the marker `node`."""
+    """Build and start the service with the guides' recipes. Needs the marker `node`."""
     program = typescript_recipes_command("service")
     return Service(["env", f"TRYPACT_URL={coordinator_url}", *program], database_url)

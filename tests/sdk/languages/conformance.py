@@ -104,8 +104,9 @@ class _Crashes:
 
 
 def documented_payload(library: str) -> dict[str, object]:
-    """Return the payload with which a library's README runs the suite on its example."""
-    (payload,) = re.findall(r" --payload '(.*?)'", read(f"sdk/{library}/README.md").text)
+    """Return the payload with which a library's guide runs the suite on its example."""
+    guide = read(f"docs/{library}/configuration.md").text
+    (payload,) = re.findall(r" --payload '(.*?)'", guide)
     return dict(json.loads(payload))
 
 

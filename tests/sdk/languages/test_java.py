@@ -1,4 +1,4 @@
-"""The library for Java: its own tests, its README, and its example under the conformance suite."""
+"""The library for Java: its own tests, its guides, and its example under the conformance suite."""
 
 import re
 from pathlib import Path
@@ -14,6 +14,7 @@ from tests.support.language_services import (
     install_fence,
     run_tool,
 )
+from tests.support.pages import library_documentation
 from tests.support.servers.process import (
     BIN,
     OutputNotFound,
@@ -110,12 +111,11 @@ def test_java_participant_names_the_remedy_when_jackson_is_too_old() -> None:
 
 
 @pytest.mark.reads_repository
-def test_java_readme_quotes_code_that_runs() -> None:
+def test_java_documentation_quotes_code_that_runs() -> None:
     projects = (wallet.LIBRARY, wallet.EXAMPLE, wallet.EXAMPLE / "shop", wallet.EXAMPLE / "dubbo")
     files = [file for project in projects for file in project.glob("src/**/*.java")]
     code = " ".join(" ".join(file.read_text() for file in files).split())
-    readme = (wallet.LIBRARY / "README.md").read_text()
-    snippets = re.findall(r"```java\n(.*?)```", readme, re.DOTALL)
+    snippets = re.findall(r"```java\n(.*?)```", library_documentation("java"), re.DOTALL)
 
     assert snippets
     assert [one for one in snippets if " ".join(one.split()) not in code] == []

@@ -31,6 +31,7 @@ from tests.support.language_services import (
     install_fence,
     run_tool,
 )
+from tests.support.pages import library_documentation
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, free_address, start_coordinator
 from tests.support.servers.programs import require
@@ -186,10 +187,10 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
     ],
     ids=["go", "typescript"],
 )
-def test_readme_shows_only_code_that_is_compiled(library: Path, programs: list[Path]) -> None:
+def test_documentation_shows_only_compiled_code(library: Path, programs: list[Path]) -> None:
     # test_installs.py runs the block that begins with its file's name.
     pattern = r"(?ms)^```(?:go|ts)\n(?!// src/)(.*?)^```"
-    blocks = re.findall(pattern, (library / "README.md").read_text())
+    blocks = re.findall(pattern, library_documentation(library.name))
     code = " ".join(word for program in programs for word in program.read_text().split())
 
     assert blocks

@@ -1,4 +1,4 @@
-"""Each README's lock that ends before the commit fails conformance, and its repairs hold."""
+"""Each guide's lock that ends before the commit fails conformance, and its repairs hold."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -23,10 +23,12 @@ from trypact.testing._conformance_suite.http_target import HttpTarget
 from trypact.testing._conformance_suite.report import CaseStatus
 from trypact.testing._probes import OUTSIDE_THE_FENCE
 
-from tests.sdk.languages.builds import TS_EXAMPLE, TS_LIBRARY, TS_RECIPES, start_typescript_recipes
+from tests.sdk.languages.builds import TS_EXAMPLE, TS_RECIPES, start_typescript_recipes
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction, judge
 from tests.support.language_services import Service, connect, execute, install_fence
 from tests.support.lock_conflicts import deadlock
+from tests.support.pages import library_documentation, sections
+from tests.support.repository import read
 from tests.support.servers.process import free_address, start_coordinator
 from tests.support.waiting import SECONDS_MAX, wait_until
 
@@ -433,10 +435,15 @@ def test_framework_passes_the_raw_body(service: Service, framework: str) -> None
 
 @pytest.mark.reads_repository
 def test_recipes_have_at_most_ten_lines() -> None:
-    section = (TS_LIBRARY / "README.md").read_text().split("\n## Recipes\n")[1].split("\n## ")[0]
-    blocks = re.findall(r"(?ms)^```ts\n(.*?)^```", section)
+    databases = sections("docs/typescript/databases.md")
+    blocks = [
+        *databases["Drivers and ORMs"],
+        *databases["Error listeners of a pg pool"],
+        *databases["Autocommit on MySQL and MariaDB"],
+        *sections("docs/typescript/configuration.md")["Express, Fastify and NestJS"],
+    ]
 
-    assert max(block.count("\n") for block in blocks) <= 10
+    assert max(block.text.count("\n") for block in blocks) <= 10
 
 
 def test_service_survives_the_loss_of_its_idle_connections(service: Service) -> None:
@@ -466,19 +473,21 @@ def test_service_survives_the_loss_of_its_idle_connections(service: Service) -> 
 
 
 @pytest.mark.reads_repository
-def test_readme_shows_each_listener_of_the_tested_recipes() -> None:
-    readme = (TS_LIBRARY / "README.md").read_text()
+def test_guide_shows_each_listener_of_the_tested_recipes() -> None:
+    guide = read("docs/typescript/databases.md").text
     lines = [line for file in TS_RECIPES.glob("*.ts") for line in file.read_text().splitlines()]
     listeners = [line.strip() for line in lines if ".on(" in line]
 
     assert listeners
-    assert [line for line in listeners if line not in readme] == []
+    assert [line for line in listeners if line not in guide] == []
 
 
 @pytest.mark.reads_repository
 def test_each_shown_pg_pool_has_error_listeners_or_belongs_to_a_participant() -> None:
-    for file in (TS_LIBRARY / "README.md", *TS_EXAMPLE.glob("*.ts"), *TS_EXAMPLE.glob("*/*.ts")):
-        text = file.read_text()
+    examples = (*TS_EXAMPLE.glob("*.ts"), *TS_EXAMPLE.glob("*/*.ts"))
+    shown = {str(file): file.read_text() for file in examples}
+    shown["documentation"] = library_documentation("typescript")
+    for place, text in shown.items():
         for name in re.findall(r"(\w+) = new pg\.Pool", text):
             has_listeners = all(f'{name}.on("{event}"' in text for event in ("error", "connect"))
-            assert has_listeners or f"new Participant({name}" in text, (file.name, name)
+            assert has_listeners or f"new Participant({name}" in text, (place, name)

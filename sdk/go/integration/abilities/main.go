@@ -258,7 +258,7 @@ func open(address string, connections int) *sql.DB {
 	driver := "pgx"
 	if u := must(url.Parse(address)); u.Scheme != "postgresql" {
 		dialect, driver, address = trypact.MySQL, "mysql", fmt.Sprintf("%s@tcp(%s)%s", u.User, u.Host, u.Path)
-		address += "?parseTime=true&time_zone=%27%2B00%3A00%27" // as in the README
+		address += "?parseTime=true&time_zone=%27%2B00%3A00%27" // as in the guides
 	}
 	db := must(sql.Open(driver, address))
 	db.SetMaxOpenConns(connections)

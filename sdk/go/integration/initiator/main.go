@@ -157,7 +157,7 @@ func copyHeaders(from, to http.Header) {
 	}
 }
 
-// send is the README's function for a client without trypact.NewTransport.
+// send is the guide's function for a client without trypact.NewTransport.
 func send(client *http.Client, request *http.Request) (status int, body []byte, err error) {
 	call, err := trypact.BeginCall(request.Context(), request.Method+" "+request.URL.Path)
 	if err != nil {

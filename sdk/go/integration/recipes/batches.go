@@ -1,6 +1,6 @@
 package main
 
-// The README's batch handlers, for tests/sdk/languages/test_batch_handlers.py.
+// The guide's batch handlers, for tests/sdk/languages/test_batch_handlers.py.
 
 import (
 	"cmp"

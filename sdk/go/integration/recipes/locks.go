@@ -1,6 +1,6 @@
 package main
 
-// The actions of tests/sdk/languages/test_locks.py: the README's mistake, and its two repairs.
+// The actions of tests/sdk/languages/test_locks.py: the guide's mistake, and its two repairs.
 
 import (
 	"context"

@@ -1,5 +1,5 @@
 // The participant of tests/sdk/languages/test_transactions.py. It has a route for each recipe
-// of the README, and for each wrong way to write one.
+// of the guides, and for each wrong way to write one.
 package main
 
 import (

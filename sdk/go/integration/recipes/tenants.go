@@ -1,6 +1,6 @@
 package main
 
-// The README's recipe for request state, for tests/sdk/languages/test_existing_code.py.
+// The guide's recipe for request state, for tests/sdk/languages/test_existing_code.py.
 
 import (
 	"context"

@@ -9,7 +9,7 @@ import trypact.participant.Call;
 import trypact.participant.Handler;
 import trypact.participant.Participant;
 
-/** The README's batch handlers, on which test_transactions.py runs the conformance suite. */
+/** The guide's batch handlers, on which test_transactions.py runs the conformance suite. */
 final class Batches {
   public record Line(String sku, int n) {}
 

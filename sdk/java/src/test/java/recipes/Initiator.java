@@ -466,7 +466,7 @@ public class Initiator implements WebMvcConfigurer {
     };
   }
 
-  /** The example of the README. */
+  /** The example of the guides. */
   private static String post(URI url, Map<String, String> given, String body, Breaker breaker)
       throws Exception {
     var headers = new TreeMap<String, String>(String.CASE_INSENSITIVE_ORDER);

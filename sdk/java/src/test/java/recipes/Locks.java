@@ -22,7 +22,7 @@ import trypact.participant.LocalTransactions;
 import trypact.participant.Participant;
 import trypact.spring.SpringTransactions;
 
-/** The actions of tests/sdk/languages/test_locks.py: the README's mistake, and its two repairs. */
+/** The actions of tests/sdk/languages/test_locks.py: the guide's mistake, and its two repairs. */
 public class Locks {
   public record Payment(String account, long cents) {}
 

@@ -185,7 +185,7 @@ class ClientTest {
     assertEquals("1 CONFIRMED", database.state(outcome.xid()));
   }
 
-  /** The example of the README. */
+  /** The example of the guides. */
   private static String pay(Client client, String orderId, Object debit) {
     try {
       client.transaction("pay", orderId).execute(Branch.tcc("bank.debit", debit));

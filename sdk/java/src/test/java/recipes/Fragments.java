@@ -7,8 +7,8 @@ import trypact.client.Branch;
 import trypact.client.Client;
 import trypact.client.Transaction;
 
-/** Fragments of the README, which are only compiled. */
-final class Readme {
+/** Fragments of the guides, which are only compiled. */
+final class Fragments {
   record Debit(String account, long cents) {}
 
   interface Prices {
@@ -23,7 +23,7 @@ final class Readme {
     void redeem(String user);
   }
 
-  private Readme() {}
+  private Fragments() {}
 
   static long buy(Client client, String orderId, Object line) {
     Transaction order = client.transaction("order", orderId);
