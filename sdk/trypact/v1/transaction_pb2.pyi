@@ -202,8 +202,8 @@ class _FailureEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure.Value
     """Any error of the participant without a code of its own."""
     FAILURE_HANDLER_FAILED: _Failure.ValueType  # 2
     """The handler raised an exception. The fifth such failure of a Try without a retry budget cancels
-    its transaction, unless the Try has been pending. So use another code for outages, deadlocks and
-    lock timeouts.
+    its transaction, unless the Try has been pending. So use another code for outages, deadlocks
+    and lock timeouts.
     """
     FAILURE_DATABASE_UNAVAILABLE: _Failure.ValueType  # 3
     """The participant's database does not respond, or the result of its commit is unknown."""
@@ -254,8 +254,8 @@ FAILURE_PARTICIPANT_ERROR: Failure.ValueType  # 1
 """Any error of the participant without a code of its own."""
 FAILURE_HANDLER_FAILED: Failure.ValueType  # 2
 """The handler raised an exception. The fifth such failure of a Try without a retry budget cancels
-its transaction, unless the Try has been pending. So use another code for outages, deadlocks and
-lock timeouts.
+its transaction, unless the Try has been pending. So use another code for outages, deadlocks
+and lock timeouts.
 """
 FAILURE_DATABASE_UNAVAILABLE: Failure.ValueType  # 3
 """The participant's database does not respond, or the result of its commit is unknown."""

@@ -1,4 +1,7 @@
-"""A coordinator of the last release rejects a request that it cannot serve, and starts nothing."""
+"""A coordinator of the last release rejects a request that it cannot serve, and starts nothing.
+
+Delete a test here when `last-release.toml` names a release that serves its request.
+"""
 
 from pathlib import Path
 
@@ -8,12 +11,11 @@ import trypact
 
 from tests.support.servers.process import start_coordinator
 from tests.support.waiting import SECONDS_MAX
-from tests.system.upgrade.last_release import environment_of, last_release
+from tests.system.upgrade.last_release import environment_of
 
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.skipif(last_release().version != "0.7.0", reason="0.8.0 serves this request")
 def test_last_release_rejects_a_wait_for_pending_tries(release: Path) -> None:
     coordinator, address = start_coordinator(
         "memory:", environment=environment_of(release), arguments=["--http-listen", "127.0.0.1:0"]
