@@ -39,22 +39,21 @@ def outcome_of(tx: Transaction) -> Transaction:
     return replace(tx, branches=(), ended_calls=(), receipts=(), timeline=())
 
 
-def outcome_rows(stored: Iterable[tuple[str, bytes, bytes]]) -> list[OutcomeRow]:
-    """Return the outcomes of stored transactions. Unreadable ones are only logged."""
-    transactions = [decode_or_log(*row) for row in stored]
-    outcomes = [outcome_of(tx) for tx in transactions if tx is not None]
-    return [
-        OutcomeRow(
-            tx.xid,
-            int(tx.state),
-            tx.settled_at,
-            tx.spec.initiator,
-            " ".join(tx.former_participants),
-            encode_spec(tx),
-            encode_progress(tx),
-        )
-        for tx in outcomes
-    ]
+def outcome_rows(closed: Iterable[OutcomeRow]) -> list[OutcomeRow]:
+    """Return the outcomes of closed transactions, whose rows still have their whole blobs.
+
+    An unreadable transaction keeps its blobs. Without an outcome, its xid would become unknown, and
+    a retry would execute it again.
+    """
+    return [_reduced(row) for row in closed]
+
+
+def _reduced(row: OutcomeRow) -> OutcomeRow:
+    tx = decode_or_log(row.xid, row.spec, row.progress)
+    if tx is None:
+        return row
+    outcome = outcome_of(tx)
+    return replace(row, spec=encode_spec(outcome), progress=encode_progress(outcome))
 
 
 def pruned_page(times: Sequence[int]) -> Pruned:

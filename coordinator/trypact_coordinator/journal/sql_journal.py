@@ -17,7 +17,7 @@ from trypact_coordinator.audit import AuditChain, AuditEntry
 from trypact_coordinator.core.transaction import State, Transaction
 from trypact_coordinator.journal.codec import decode
 from trypact_coordinator.journal.named_queries import Statement
-from trypact_coordinator.journal.outcome import PAGE_BYTES_MAX, pruned_page
+from trypact_coordinator.journal.outcome import PAGE_BYTES_MAX, OutcomeRow, pruned_page
 from trypact_coordinator.journal.row import decision_status, decode_or_log
 from trypact_coordinator.journal.sql_audit import SqlAudit, log_audit
 from trypact_coordinator.journal.sql_objects import SqlObjects
@@ -96,8 +96,8 @@ class SqlJournal(ABC):
         """Return the rows of a query. Raises JournalUnavailable."""
 
     @abstractmethod
-    async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
-        """Save the outcomes of (xid, spec, progress), and delete the transactions."""
+    async def _replace_with_outcomes(self, closed: Sequence[OutcomeRow]) -> None:
+        """Save the outcomes of closed transactions, and delete the transactions."""
 
     @abstractmethod
     async def commit(self, statements: Sequence[Statement], *audit: AuditEntry | None) -> int:
@@ -136,7 +136,7 @@ class SqlJournal(ABC):
     async def prune(self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:
         old = await self._oldest("closed_before", settled_before, limit, scope)
         if old:
-            await self._replace_with_outcomes([row[1:] for row in old])
+            await self._replace_with_outcomes([OutcomeRow(*row[1:]) for row in old])
         return pruned_page([row[0] for row in old])
 
     async def delete_outcomes(

@@ -19,7 +19,7 @@ from trypact_coordinator.journal.mysql.database import SQL, MysqlDatabase
 from trypact_coordinator.journal.mysql.search import GroupSearch
 from trypact_coordinator.journal.mysql.writer import MysqlWriter
 from trypact_coordinator.journal.named_queries import Statement
-from trypact_coordinator.journal.outcome import outcome_rows
+from trypact_coordinator.journal.outcome import OutcomeRow, outcome_rows
 from trypact_coordinator.journal.row import Row, labels_text, participants_text
 from trypact_coordinator.journal.sql_journal import Pool
 from trypact_coordinator.journal.transaction_query import Dialect, IndexHint, SqlFilter
@@ -104,10 +104,10 @@ class MysqlJournal(ClusteredJournal):
     async def _stored_versions(self, xids: Sequence[str]) -> Sequence[Any]:
         return await self._writer.run_named("stored_versions", xids=list(xids))
 
-    async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
+    async def _replace_with_outcomes(self, closed: Sequence[OutcomeRow]) -> None:
         outcomes = [astuple(row) for row in outcome_rows(closed)]
-        saving = [("save_outcomes", {"outcomes": outcomes})] if outcomes else []
-        await self.commit([*saving, ("prune", {"xids": [xid for xid, _, _ in closed]})])
+        xids = [row.xid for row in closed]
+        await self.commit([("save_outcomes", {"outcomes": outcomes}), ("prune", {"xids": xids})])
 
     async def commit(self, statements: Sequence[Statement], *audit: AuditEntry | None) -> int:
         if not any(audit) and len(statements) == 1:

@@ -11,7 +11,7 @@ from typing import Any
 from trypact_coordinator.audit import AuditEntry, AuditRow
 from trypact_coordinator.journal.clustered.journal import ClusteredJournal, Written
 from trypact_coordinator.journal.named_queries import Statement
-from trypact_coordinator.journal.outcome import outcome_rows
+from trypact_coordinator.journal.outcome import OutcomeRow, outcome_rows
 from trypact_coordinator.journal.postgres.array_literals import (
     bool_array,
     bytea_array,
@@ -162,7 +162,7 @@ class PostgresJournal(ClusteredJournal):
             values |= _columns("update", updated)
         return BATCH_STATEMENTS[bool(inserted), bool(updated)], values
 
-    async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
+    async def _replace_with_outcomes(self, closed: Sequence[OutcomeRow]) -> None:
         outcomes = outcome_rows(closed)
         # In a commit of its own. Otherwise, another coordinator that starts a transaction with the
         # same xid waits for the deletion, and does not see the outcome.
@@ -178,7 +178,7 @@ class PostgresJournal(ClusteredJournal):
                 "progress": [row.progress for row in outcomes],
             },
         )
-        await self._delete("prune", {"xids": text_array([xid for xid, _, _ in closed])})
+        await self._delete("prune", {"xids": text_array([row.xid for row in closed])})
 
     async def _delete(self, query: str, parameters: dict[str, Any]) -> None:
         """Run a query that returns whether there is a lease."""

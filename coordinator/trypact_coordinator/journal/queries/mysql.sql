@@ -286,7 +286,10 @@ SELECT address, identity FROM location;
 REPLACE INTO location (id, address, identity) VALUES (1, %(address)s, %(identity)s);
 
 -- name: closed_before
-SELECT t.created_at, t.xid, t.spec, t.progress FROM (
+SELECT
+    t.created_at, t.xid, t.state, t.settled_at, t.initiator, trim(t.participants),
+    t.spec, t.progress
+FROM (
     SELECT xid, sum(bytes) OVER (ORDER BY created_at, xid) - bytes AS bytes_before FROM (
         SELECT xid, created_at, length(spec) + length(progress) AS bytes
         FROM transactions FORCE INDEX (transactions_phases)

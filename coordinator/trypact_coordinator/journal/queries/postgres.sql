@@ -388,9 +388,14 @@ SELECT concat_ws('/', system_identifier, d.oid, current_schema())
 FROM pg_control_system(), pg_database d WHERE d.datname = current_database();
 
 -- name: closed_before
-SELECT created_at, xid, spec, progress FROM (
+SELECT
+    created_at, xid, state, settled_at, initiator, array_to_string(participants, ' '),
+    spec, progress
+FROM (
     SELECT *, sum(bytes) OVER (ORDER BY created_at, xid) - bytes AS bytes_before FROM (
-        SELECT xid, spec, progress, created_at, octet_length(spec) + octet_length(progress) AS bytes
+        SELECT
+            created_at, xid, state, settled_at, initiator, participants, spec, progress,
+            octet_length(spec) + octet_length(progress) AS bytes
         FROM transactions
         WHERE due_at IS NULL AND created_at >= %(since)s AND created_at < %(before)s
             AND mod(created_at / %(slice)s, %(parts)s) = %(part)s AND settled_at < %(before)s

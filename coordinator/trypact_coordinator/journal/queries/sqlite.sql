@@ -176,7 +176,10 @@ ON CONFLICT (id) DO UPDATE SET address = excluded.address, identity = excluded.i
 
 -- name: closed_before
 -- The inner queries read no blobs.
-SELECT t.created_at, t.xid, t.spec, t.progress FROM (
+SELECT
+    t.created_at, t.xid, t.state, t.settled_at, t.initiator, trim(t.participants),
+    t.spec, t.progress
+FROM (
     SELECT xid, sum(bytes) OVER (ORDER BY created_at, xid) - bytes AS bytes_before FROM (
         SELECT xid, created_at, length(spec) + length(progress) AS bytes
         FROM transactions INDEXED BY transactions_closed

@@ -21,7 +21,7 @@ from trypact_coordinator.audit import RECENT_ROWS, AuditEntry, AuditRow
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
 from trypact_coordinator.journal.location import Location, require_location
 from trypact_coordinator.journal.named_queries import Statement
-from trypact_coordinator.journal.outcome import outcome_rows
+from trypact_coordinator.journal.outcome import OutcomeRow, outcome_rows
 from trypact_coordinator.journal.row import (
     Row,
     append_result,
@@ -268,14 +268,14 @@ class SqliteJournal(SqlJournal):
     async def flush(self, xid: str) -> None:
         """Return at once, because every commit waits for the disk."""
 
-    async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
+    async def _replace_with_outcomes(self, closed: Sequence[OutcomeRow]) -> None:
         await self._run_and_check_files(self._write_thread, self._prune, closed)
 
-    def _prune(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
+    def _prune(self, closed: Sequence[OutcomeRow]) -> None:
         outcomes = [astuple(row) for row in outcome_rows(closed)]
         with self._commit_with_lease() as connection:
             connection.executemany(SQL["save_outcome"], outcomes)
-            connection.executemany(SQL["prune"], [(row[0],) for row in closed])
+            connection.executemany(SQL["prune"], [(row.xid,) for row in closed])
 
     async def last_batch(self) -> int:
         return int((await self.fetch("read_term", {}))[0][3])
