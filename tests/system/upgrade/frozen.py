@@ -58,14 +58,12 @@ def stored_formats(released: Path, current: Path) -> Iterator[str]:
 
 
 def fence_routines(released: Path, current: Path) -> Iterator[str]:
-    before, now = (
-        (tree / "CHANGELOG.md").read_text().count(INSTALL_ROUTINES) for tree in (released, current)
-    )
+    newest_changes = (current / "CHANGELOG.md").read_text().split("\n## ")[1]
     for path in _paths(released, f"{ROUTINES}/*.sql"):
         old, new = _code(released / path), _code(current / path)
         for part in set(_INTERFACE.findall(old)) - set(_INTERFACE.findall(new)):
             yield f"{path}: no longer has {part}"
-        if old != new and now <= before:
+        if old != new and INSTALL_ROUTINES not in newest_changes:
             yield f"{path}: is changed, so the changelog must tell users to run {INSTALL_ROUTINES}"
 
 

@@ -34,7 +34,8 @@ def tree(tmp_path: Path) -> Path:
     """A copy of the frozen files, in which a test plants a change."""
     for folder in ("proto", JOURNAL, Path(DJANGO).parent, ROUTINES, FORMATS):
         shutil.copytree(ROOT / folder, tmp_path / folder)
-    shutil.copy(ROOT / "CHANGELOG.md", tmp_path)
+    changelog = "# Changelog\n\n## Unreleased\n\n## 1.0.0\n\nRun `trypact fence sql`.\n"
+    (tmp_path / "CHANGELOG.md").write_text(changelog)
     return tmp_path
 
 
@@ -90,7 +91,7 @@ def test_migration_check_reports_a_number_that_is_released(tree: Path) -> None:
 def test_routine_check_accepts_a_new_body_only_with_a_note_in_the_changelog(tree: Path) -> None:
     edit(tree / ROUTINES / "postgresql.sql", "BEGIN\n", "BEGIN\n  PERFORM 1;\n")
     (complaint,) = frozen.fence_routines(ROOT, tree)
-    edit(tree / "CHANGELOG.md", "\n## ", "\nInstall the output of `trypact fence sql` again.\n## ")
+    edit(tree / "CHANGELOG.md", "## Unreleased\n", "## Unreleased\n\nRun `trypact fence sql`.\n")
 
     assert "the changelog must tell users" in complaint
     assert list(frozen.fence_routines(ROOT, tree)) == []
