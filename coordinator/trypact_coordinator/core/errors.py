@@ -357,7 +357,7 @@ class JournalMoved(JournalError):
 
 
 class SchemaMismatch(JournalError):
-    """The journal has a different schema version. Run `trypact journal migrate`."""
+    """The journal has a different schema version than this trypact needs."""
 
     status = "FAILED_PRECONDITION"
     reason = "SCHEMA_MISMATCH"

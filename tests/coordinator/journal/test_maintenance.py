@@ -328,7 +328,7 @@ async def test_verify_works_while_coordinator_runs(url: str) -> None:
         ("cause = 'x'", "column cause is 'x'"),
         ("participants = {}", "column participants is ()"),
         ("state = 4, settled_at = 1, due_at = NULL", "column due_at is None"),
-        ("progress = spec", "the row of transaction d is damaged"),
+        ("progress = substr(progress, 1, 9)", "the row of transaction d is damaged"),
     ],
 )
 async def test_verify_reports_contradicting_columns(

@@ -174,22 +174,16 @@ async def test_file_with_other_tables_is_rejected_unchanged(path: Path) -> None:
     assert os.listdir(path.parent) == [path.name]
 
 
-@pytest.mark.parametrize(
-    ("version", "advice"), [(NEEDED + 1, "newer trypact"), (NEEDED - 1, "trypact journal migrate")]
-)
-async def test_other_sqlite_schema_version_is_rejected(
-    path: Path, version: int, advice: str
-) -> None:
+async def test_newer_sqlite_schema_version_is_rejected(path: Path) -> None:
     journal = SqliteJournal(path)
     await journal.open("me")
     await journal.close()
     with sqlite3.connect(path) as connection:
-        connection.execute("DELETE FROM journal_migrations WHERE version > 1")
-        connection.execute("UPDATE journal_migrations SET version = ?", (version,))
+        connection.execute("UPDATE journal_migrations SET version = version + ?", (NEEDED,))
     message = await open_error(path, SchemaMismatch)
-    assert f"schema version {version}" in message
+    assert f"schema version {2 * NEEDED}" in message
     assert f"needs version {NEEDED}" in message
-    assert advice in message
+    assert "newer trypact" in message
 
 
 @pytest.fixture
@@ -378,7 +372,7 @@ async def test_damaged_row_does_not_hide_other_rows(path: Path) -> None:
     await journal.open("me")
     await journal.append([write(created(xid)) for xid in "abcde"])
     with sqlite3.connect(path) as connection:
-        connection.execute("UPDATE transactions SET progress = x'01FF' WHERE xid = 'b'")
+        connection.execute("UPDATE transactions SET progress = x'02FF' WHERE xid = 'b'")
         connection.execute("UPDATE transactions SET spec = x'63' WHERE xid = 'c'")
         connection.execute("UPDATE transactions SET due_at = 5")
     assert [due.transaction.xid for due in await journal.due(9, (0, ""), 2)] == ["a", "d"]

@@ -13,8 +13,7 @@ from tests.support.sdk_reference import exported
 
 pytestmark = pytest.mark.reads_repository
 
-# Java's package names look like Python modules.
-PAGE = re.sub(r"(?ms)^#### Java names$.*?(?=^#)", "", read("CHANGELOG.md").text)
+PAGE = read("CHANGELOG.md").text
 # The code blocks show old code too. A code span can continue on the next line.
 TEXT = " ".join(re.sub(r"(?ms)^ *```.*?^ *```", "", PAGE).split())
 SPANS = sorted(set(re.findall(r"`([^`]+)`", TEXT)))
@@ -52,6 +51,5 @@ def test_changelog_command_exists_with_its_options(command: str) -> None:
     assert f"Usage: {words} " in result.output
 
 
-@pytest.mark.parametrize("command", spans("make "))
-def test_changelog_make_target_exists(command: str) -> None:
-    assert command_error(command) == ""
+def test_changelog_make_targets_exist() -> None:
+    assert [span for span in SPANS if span.startswith("make ") and command_error(span)] == []

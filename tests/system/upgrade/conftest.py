@@ -1,4 +1,4 @@
-"""A tree in which a test plants an incompatibility."""
+"""An empty journal, and a tree in which a test plants an incompatibility."""
 
 import shutil
 from pathlib import Path
@@ -6,6 +6,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.repository import ROOT
+
+
+@pytest.fixture(params=["sqlite", "postgres", "mysql", "mariadb"])
+def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """The URL of an empty database."""
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/journal.db"
+    return str(request.getfixturevalue(f"{request.param}_url"))
 
 
 @pytest.fixture

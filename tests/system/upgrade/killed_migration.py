@@ -1,4 +1,4 @@
-"""Migrates the journal at a URL, and is killed between its last write and its commit."""
+"""Migrates the journal at a URL, and is killed before it commits the new version."""
 
 import asyncio
 import signal

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support.repository import ROOT
+from tests.support.servers.process import BIN, ServerProcess
 
 RECORD = "last-release.toml"
 
@@ -89,3 +90,10 @@ def environment_of(tree: Path) -> dict[str, str]:
     # The inherited value passes the delays of `make test-jitter` on.
     folders = (f"{tree}/coordinator", f"{tree}/sdk", os.environ.get("PYTHONPATH"))
     return {"PYTHONPATH": ":".join(filter(None, folders))}
+
+
+def run_command(tree: Path, line: str, exit_code: int = 0, **variables: str) -> str:
+    """Run the command `trypact` of a tree, and return its output."""
+    process = ServerProcess([BIN / "trypact", *line.split()], environment_of(tree) | variables)
+    assert process.wait() == exit_code, process.output
+    return process.output

@@ -1,7 +1,7 @@
 """Two order services and their bank, which run with the SDK of either version.
 
-As a program, this module needs the SDK of 0.5. It interrupts an order of each service at each
-stage, commits those of `Stage.COMMITTED` at SIGUSR1, and leaves two reminders with their timers.
+As a program, this module interrupts an order of each service at each stage, commits those of
+`Stage.COMMITTED` at SIGUSR1, and leaves two reminders with their timers.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from trypact.fence import SqlAlchemyFence
 # `shop` has one database, and `mall` has a database for each tenant.
 TENANTS = ("other", "acme")
 DATABASES = ("bank", "shop", *TENANTS)
-INSERT_ORDER = sa.text("INSERT INTO orders (xid) VALUES (:xid) RETURNING id")
+_INSERT_ORDER = sa.text("INSERT INTO orders (xid) VALUES (:xid) RETURNING id")
 _INSERT_ENTRY = sa.text("INSERT INTO entries VALUES (:xid, :branch, :operation)")
 _REQUEST_TIMEOUT_S = 120
 
@@ -107,8 +107,14 @@ class Services(AsyncExitStack):
             server = await self.enter_async_context(serving)
             await server.wait_registered()
 
-    def execute(self, order: Order, **arguments: Any) -> Any:
-        """Send the content that an order has in both versions."""
+    def place(self, order: Order, in_store: Callable[[], None] = lambda: None) -> Any:
+        """Execute an order, and return its outcome. `in_store` runs before its commit."""
+
+        def store(tx: trypact.Outcome[Any], session: Session) -> int:
+            order_id: int = session.execute(_INSERT_ORDER, {"xid": tx.xid}).scalar_one()
+            in_store()
+            return order_id
+
         fee = trypact.tcc("bank.pay", {"cents": 1}, id="fee")
         price = trypact.tcc("bank.pay", {"cents": 10}, id="price", after=["fee"])
         return self.clients[order.service].execute(
@@ -116,17 +122,9 @@ class Services(AsyncExitStack):
             [fee, price],
             metadata={"tenant": order.database},
             timeout=self._timeout_s,
-            **arguments,
+            key=order.key,
+            store=store,
         )
-
-    def commit_session(self, order: Order, **listeners: Callable[[Session], None]) -> None:
-        """Place an order with the interface of 0.5."""
-        xid = self.clients[order.service].attempt(order.key).xid
-        with Session(self.engines[order.database]) as session:
-            for event, listener in listeners.items():
-                sa.event.listen(session, event, listener)
-            session.execute(INSERT_ORDER, {"xid": xid})
-            self.execute(order, xid=xid, commit=session)
 
 
 def _bank_on(
@@ -158,17 +156,17 @@ async def interrupt_orders(coordinator: str, timeout_s: str, *urls: str) -> None
             never.wait()
 
     def place(order: Order) -> None:
-        def block_commit(session: Session) -> None:
+        def block_commit() -> None:
             has_reached_stage[order.key].set()
             (may_commit if order.stage is Stage.COMMITTED else never).wait()
 
-        services.commit_session(order, before_commit=block_commit)
+        services.place(order, block_commit)
 
     async with Services(coordinator, list(urls), float(timeout_s), block_second_try) as services:
         await services.serve("bank", "shop", "mall")
         for order in ORDERS:
             if order.stage is Stage.SETTLED:
-                await asyncio.to_thread(services.commit_session, order)
+                await asyncio.to_thread(services.place, order)
             else:
                 threading.Thread(target=place, args=[order]).start()
                 await asyncio.to_thread(has_reached_stage[order.key].wait)

@@ -36,13 +36,9 @@ for operation, xid in (argument.split(":") for argument in sys.argv[1:]):
 """
 
 
-@pytest.mark.parametrize(
-    "fixture", ["release", pytest.param("release_0_5", marks=pytest.mark.soak)]
-)
 def test_open_branches_of_a_counter_finish_after_upgrade_and_rollback(
-    fixture: str, request: pytest.FixtureRequest, tmp_path: Path
+    release: Path, tmp_path: Path
 ) -> None:
-    release: Path = request.getfixturevalue(fixture)
     url = f"sqlite:///{tmp_path}/bank.db"
     sql.execute(
         url, "CREATE TABLE purse (id INT PRIMARY KEY, free INT NOT NULL, held INT NOT NULL)"
