@@ -154,7 +154,7 @@ async def test_cases_fail_only_faulty_handlers_and_pass_only_observed_batches(
 
 
 class CommitsRefusals(SqlAlchemyFence):
-    """Commits a run with refusals, as the libraries of 0.6.0 do."""
+    """Commits a run with refusals, as a hand-written fence might."""
 
     def _commit_batch(self, calls: Sequence[IncomingCall], work: Any) -> Any:
         return self._claim_and_commit(calls, work)

@@ -3,7 +3,6 @@
 import json
 import re
 import secrets
-import shutil
 import subprocess
 from collections.abc import Iterator
 from importlib.metadata import version
@@ -82,15 +81,13 @@ def create_secret(node: Node, name: str, **content: str) -> None:
     node.kubectl("apply", "--filename=-", stdin=json.dumps({**secret, "stringData": content}))
 
 
-def helm(
-    node: Node, *options: str, chart: Path = DEPLOY / "helm"
-) -> subprocess.CompletedProcess[str]:
-    command = ("helm", "upgrade", "--install", "trypact", chart, "--wait")
+def helm(node: Node, *options: str) -> subprocess.CompletedProcess[str]:
+    command = ("helm", "upgrade", "--install", "trypact", DEPLOY / "helm", "--wait")
     return node.attempt(*command, "--set=resources.requests.cpu=100m", *options)
 
 
-def install(node: Node, *options: str, chart: Path = DEPLOY / "helm") -> None:
-    result = helm(node, *options, chart=chart)
+def install(node: Node, *options: str) -> None:
+    result = helm(node, *options)
     assert result.returncode == 0, result.stderr
 
 
@@ -134,21 +131,6 @@ def assert_serves_only_with_token(node: Node, host: str = "trypact") -> None:
 
 def test_node_runs_as_an_unprivileged_user(node: Node) -> None:
     assert f"Uid:\t{FIRST_USER}\t{FIRST_USER}" in Path(f"/proc/{node.pid}/status").read_text()
-
-
-def test_chart_replaces_a_headless_service_after_its_deletion(node: Node, tmp_path: Path) -> None:
-    earlier = shutil.copytree(DEPLOY / "helm", tmp_path / "helm")
-    template = earlier / "templates/coordinators.yaml"
-    template.write_text(template.read_text().replace("type: ClusterIP", "clusterIP: None"))
-    install(node, "--set=replicas=0", "--no-hooks", chart=earlier)
-
-    (advice,) = re.findall(r"first run `(.*)`", helm(node).stderr)
-    assert "migrate" not in node.kubectl("events")
-    node.run(*advice.split())
-    install(node)
-
-    assert node.get("service", "trypact")["spec"]["clusterIP"] != "None"
-    assert_serves_only_with_token(node)
 
 
 def test_chart_keeps_the_coordinators_when_the_migration_fails(node: Node) -> None:

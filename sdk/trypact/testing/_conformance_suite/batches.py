@@ -165,8 +165,8 @@ async def _undone_afterwards(
 async def refusals_in_batch(case: CaseRun) -> None:
     """A refused call in a batch leaves no writes.
 
-    The current libraries guarantee that, but those of 0.6.0 and a hand-written fence may not. The
-    case demands nothing of a handler, so it needs no waiver when it cannot observe such a batch.
+    The libraries guarantee that, but a hand-written fence may not. The case demands nothing of a
+    handler, so it needs no waiver when it cannot observe such a batch.
     """
     if case.subject.refused_payload is None:
         if _first_operation(case.subject.kind) is Operation.DELIVER:

@@ -40,7 +40,6 @@ final class TrypactProperties {
           PARTICIPANT_SSL_BUNDLE,
           SIGNING_SECRET);
 
-  private static final String OLD_REQUEST_TIMEOUT = "trypact.deadline";
   private static final String SERVICES_REMEDY =
       "; set it to the base URLs of the services that receive transactions, such as"
           + " http://storage,https://account:8443, or to the word none";
@@ -64,10 +63,6 @@ final class TrypactProperties {
   /** Throws IllegalStateException for a misspelt, missing, invalid or contradictory property. */
   TrypactProperties(ConfigurableEnvironment environment) {
     binder = Binder.get(environment);
-    // PropertyNames would ignore the old name as an environment variable.
-    if (read(OLD_REQUEST_TIMEOUT) != null) {
-      throw invalid(OLD_REQUEST_TIMEOUT, "has been renamed to " + REQUEST_TIMEOUT);
-    }
     PropertyNames.check(environment, NAMES);
     url = readUrl();
     token = read(TOKEN);

@@ -224,8 +224,6 @@ class AutoConfigurationTest {
           --trypact.services=http://storage,account   | the base URLs of the services
           --trypact.services=http://ada:hidden@host   | the base URLs of the services
           --trypact.services=http://shop/${PREFIX}    | a placeholder without a value
-          --trypact.deadline=60s                      | renamed to trypact.request-timeout
-          TRYPACT_DEADLINE=60s                        | renamed to trypact.request-timeout
           --trypact.request-timeout=60                | with its unit
           --spring.jackson.time-zone=GMT+8            | add spring-boot-starter-json
           --trypact.request-timeout=0s                | a positive time
