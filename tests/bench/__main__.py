@@ -70,7 +70,7 @@ PUBLISHED = {
     "handlers": ["handlers", "ratios"],
     "basket": ["baskets"],
     "checkout": ["checkouts"],
-    "libraries": ["libraries"],
+    "libraries": ["libraries", "library_comparisons"],
     "refusals": ["refusals"],
     "blocks": ["blocks", "block_ratios"],
     "release": ["comparisons", "last_release"],

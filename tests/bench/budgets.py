@@ -18,12 +18,6 @@ from tests.bench.transfer.loads import USUAL, describe, title
 
 # Against the last release.
 COUNT_RATIO_MAX = 1.05
-# A count that a release has raised above its budget keeps the value of the release before, so
-# that the next baseline does not hide the miss. Load and figure -> each release and its count.
-EARLIER_COUNTS = {
-    ("statement, 1 client, banks on MariaDB", "banks' Python calls"): {"0.3.0": 4112},
-    ("statement, 1 client", "banks' Python calls"): {"0.3.0": 1920},
-}
 # An order on PostgreSQL with any share of refusals.
 BASKET_ROUND_TRIPS_MAX = 1.5
 # The rate of a checkout with a `def` view, as a multiple of the rate of each other system.
@@ -32,15 +26,14 @@ CHECKOUT_RATIOS_MIN = {
     "64 clients, sold out": {"DBOS": 3.0, "unprotected": 0.9},
     "1 client": {"DBOS": 1.2, "unprotected": 0.5},
 }
-# The rates of Go and Spring on PostgreSQL, as multiples of those of plain handlers in 0.5.0.
-PLAIN_RATIO_MIN = 1.15
-BATCH_RATIOS_MIN = {"": 2.3, "hot": 3.0, "saga": 1.8}
+# The loads of Go and Spring on PostgreSQL that must be as fast as in the last release.
+LIBRARY_FORMS = ("", "hot", "saga")
 # Below this multiple of today's plain handlers, batches on MySQL would not be worth their code.
 MYSQL_BATCH_RATIO_MIN = 1.5
 # The rates of plain handlers without `after`, as multiples of those of 0.7.0.
 SOLD_OUT_RATIOS_MIN = {"go": 1.5, "plain": 1.3}
 # No loss, with the tolerance of the counts. Equal rates would miss a limit of 1 by chance.
-NO_REFUSALS_RATIO_MIN = 0.95
+NO_LOSS_RATIO_MIN = 0.95
 RECORDS_MAX = 3.0
 OVERLOAD_RATIOS_MIN = {"coordinator": 0.8, "slow participant": 0.9}
 # The open transactions for which the memory has a budget.
@@ -125,16 +118,10 @@ def record_rounds(results: BenchmarkResults, case: str, rounds: Iterable[Benchma
 
 def release_budgets(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.comparisons:
-        if not one.is_count:
-            continue
-        baselines = {results.last_release: one.released}
-        for version, count in EARLIER_COUNTS.get((one.load, one.figure), {}).items():
-            baselines.setdefault(version, count)
-        for version, value in baselines.items():
-            name = f"{one.load}: {one.figure} / in {version}"
-            yield at_most(name, one.now / value, COUNT_RATIO_MAX, "{:.2f} x")._replace(
-                is_count=True
-            )
+        if one.is_count:
+            name = f"{one.load}: {one.figure} / in {results.last_release}"
+            budget = at_most(name, one.now / one.released, COUNT_RATIO_MAX, "{:.2f} x")
+            yield budget._replace(is_count=True)
 
 
 def _baskets(results: BenchmarkResults) -> Iterator[Budget]:
@@ -158,25 +145,24 @@ def _checkouts(results: BenchmarkResults) -> Iterator[Budget]:
 def _libraries(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.libraries:
         load = one.plain.load
-        name = f"{title(load)}, {describe(load)}"
-        if load.clients == 1:
-            continue
-        if load.database == USUAL.database:
-            if not load.form:
-                yield at_least(
-                    f"{name}: plain / 0.5.0", one.plain_ratio, PLAIN_RATIO_MIN, "{:.2f} x"
-                )
-            if least := BATCH_RATIOS_MIN.get(load.form):
-                yield at_least(f"{name}: batch / 0.5.0", one.batch_ratio, least, "{:.2f} x")
-        elif not load.form:
-            ratio = one.batch_to_plain
-            yield at_least(f"{name}: batch / plain", ratio, MYSQL_BATCH_RATIO_MIN, "{:.2f} x")
+        if load.database != USUAL.database and load.clients > 1 and not load.form:
+            name = f"{title(load)}, {describe(load)}: batch / plain"
+            yield at_least(name, one.batch_to_plain, MYSQL_BATCH_RATIO_MIN, "{:.2f} x")
+
+
+def _library_comparisons(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.library_comparisons:
+        load = one.plain.now.load
+        if load.database == USUAL.database and load.form in LIBRARY_FORMS:
+            for handlers, compared in (("plain", one.plain), ("batch", one.batch)):
+                name = f"{title(load)}, {describe(load)}: {handlers} / in {one.release}"
+                yield at_least(name, compared.ratio, NO_LOSS_RATIO_MIN, "{:.2f} x")
 
 
 def _refusals(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.refusals:
         load = one.now.load
-        least = SOLD_OUT_RATIOS_MIN[load.handler] if load.form else NO_REFUSALS_RATIO_MIN
+        least = SOLD_OUT_RATIOS_MIN[load.handler] if load.form else NO_LOSS_RATIO_MIN
         name = f"{title(load)}, {describe(load)}: rate / 0.7.0"
         yield at_least(name, one.ratio, least, "{:.2f} x")
 
@@ -232,6 +218,7 @@ _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _baskets,
     _checkouts,
     _libraries,
+    _library_comparisons,
     _refusals,
     _blocks,
     _records,

@@ -70,6 +70,8 @@ def tables(results: BenchmarkResults) -> Iterator[Table]:
         yield transfer_tables.ratios(results)
     if results.libraries:
         yield transfer_tables.libraries(results)
+    if results.library_comparisons:
+        yield transfer_tables.library_comparisons(results)
     if results.refusals:
         yield transfer_tables.refusals(results)
     if results.blocks:

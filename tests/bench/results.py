@@ -48,15 +48,11 @@ class Transfer(msgspec.Struct, frozen=True):
 
 
 class LibraryTransfer(msgspec.Struct, frozen=True):
-    """The results of a load in Go or Spring, with the median ratios of the rates of a round."""
+    """The results of a load in Go or Spring, with plain handlers and with batch handlers."""
 
-    released: Transfer
     plain: Transfer
     batch: Transfer
-    # To the plain handlers of the release.
-    plain_ratio: float
-    batch_ratio: float
-    # To the plain handlers of the working tree.
+    # The median ratio of the rates of a round.
     batch_to_plain: float
 
 
@@ -67,6 +63,15 @@ class ComparedTransfer(msgspec.Struct, frozen=True):
     now: Transfer
     # The median ratio of the rates of a round.
     ratio: float
+
+
+class LibraryComparison(msgspec.Struct, frozen=True):
+    """The results of a load in Go or Spring, in the last release and in the working tree."""
+
+    # The version of that release.
+    release: str
+    plain: ComparedTransfer
+    batch: ComparedTransfer
 
 
 class CountedTransfer(msgspec.Struct, frozen=True):
@@ -303,6 +308,7 @@ class BenchmarkResults(msgspec.Struct):
     handlers: list[Transfer] = []
     ratios: list[Ratio] = []
     libraries: list[LibraryTransfer] = []
+    library_comparisons: list[LibraryComparison] = []
     refusals: list[ComparedTransfer] = []
     blocks: list[CountedTransfer] = []
     block_ratios: list[Ratio] = []

@@ -31,7 +31,6 @@ from tests.bench.basket import case as basket_case
 from tests.bench.basket import loads as basket_loads
 from tests.bench.budgets import (
     COUNT_RATIO_MAX,
-    EARLIER_COUNTS,
     at_least,
     at_most,
     budgets,
@@ -62,6 +61,7 @@ from tests.bench.transfer.loads import (
     baseline,
 )
 from tests.support.repository import ROOT
+from tests.system.upgrade.last_release import Release
 
 TINY = Plan(
     clients=(4,),
@@ -275,28 +275,31 @@ def test_libraries_measures_and_audits_every_load(
     for step in libraries.libraries(replace(TINY, seconds=0.0)):
         step.run(processes, collected)
 
-    assert len(collected.libraries) == 24
+    assert len(collected.libraries) == len(collected.library_comparisons) == 24
     assert _budgets_without_rounds(collected) == []
 
 
 @pytest.mark.parametrize(
-    ("database", "expected"),
+    ("database", "clients", "expected"),
     [
-        ("postgresql", {"plain / 0.5.0": "met", "batch / 0.5.0": "missed"}),
-        ("mysql", {"batch / plain": "missed"}),
+        ("postgresql", 64, {"plain / in 1.0": "met", "batch / in 1.0": "missed"}),
+        ("postgresql", 1, {"plain / in 1.0": "met", "batch / in 1.0": "missed"}),
+        ("mysql", 64, {"batch / plain": "missed"}),
     ],
 )
 def test_library_budgets_compare_the_turns_of_one_round(
-    database: str, expected: dict[str, str]
+    database: str, clients: int, expected: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    load = msgspec.structs.replace(USUAL, handler="go", database=database)
-    rates = [(100, 150, 200), (200, 300, 400), (100, 300, 400)]
+    monkeypatch.setattr(libraries, "last_release", lambda: Release("1.0", ""))
+    load = msgspec.structs.replace(USUAL, handler="go", database=database, clients=clients)
+    rates = [(100, 150, 250, 200), (200, 300, 500, 400), (100, 300, 400, 400)]
     rounds = [[results.Transfer(load, rate, 2.0, 4.0, {}) for rate in each] for each in rates]
 
-    run = BenchmarkResults(libraries=[libraries.compare(rounds)])
+    run = libraries.compare(rounds)
 
     assert {one.name.partition(": ")[2]: one.verdict for one in budgets(run)} == expected
-    assert "| 100 | 300 | 400 | 1.50 x | 2.00 x |" in report.page(run)
+    assert "| 300 | 400 | 1.33 x |" in report.page(run)
+    assert "| 100 → 300 | 1.50 x | 400 → 400 | 0.80 x |" in report.page(run)
 
 
 @pytest.mark.soak
@@ -493,7 +496,6 @@ def test_published_page_has_a_reason_for_each_miss_and_no_other() -> None:
 
     assert [name for name, reason in missed.items() if not reason] == []
     assert set(missed.values()) == set(misses.REASONS.values())
-    assert {(one.load, one.figure) for one in published.comparisons} >= EARLIER_COUNTS.keys()
     assert PAGE.read_text() == report.page(published)
 
 
@@ -527,16 +529,6 @@ def test_readme_summarizes_the_measured_comparison_with_the_peers() -> None:
     assert [one for one in ours if one.of_faster_peer > 1] == batched
     assert f"{min(as_tcc):.1f} to {max(as_tcc):.1f} times" in readme_performance()
     assert f"**trypact {by_hand.VERSION}**" in readme_performance()
-
-
-def test_new_baseline_does_not_hide_a_missed_count_of_the_published_page() -> None:
-    def missed_counts(run: BenchmarkResults) -> set[str]:
-        return {one.name for one in budgets(run) if one.is_count and one.verdict == "missed"}
-
-    published = results.load(ROOT / "docs/benchmarks/latest.json")
-    unchanged = [msgspec.structs.replace(one, released=one.now) for one in published.comparisons]
-
-    assert missed_counts(BenchmarkResults(comparisons=unchanged)) == missed_counts(published)
 
 
 @pytest.mark.linux

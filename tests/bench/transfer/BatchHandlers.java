@@ -6,7 +6,7 @@ import java.util.Comparator;
 import trypact.participant.Call;
 import trypact.participant.Handler;
 
-/** The batch form of SpringBank, which must also compile with a library that lacks batches. */
+/** The batch form of SpringBank. */
 final class BatchHandlers implements SpringBank.Handlers {
   @Override
   public Handler<Move> of(SpringBank.Statement statement) {

@@ -126,10 +126,8 @@ public final class SpringBank {
       };
     }
 
-    private static Handlers form() throws ReflectiveOperationException {
-      return "batch".equals(System.getenv("BANK_HANDLERS"))
-          ? (Handlers) Class.forName("bank.BatchHandlers").getDeclaredConstructor().newInstance()
-          : Bank::plain;
+    private static Handlers form() {
+      return "batch".equals(System.getenv("BANK_HANDLERS")) ? new BatchHandlers() : Bank::plain;
     }
 
     private static Handler<Move> plain(Statement statement) {

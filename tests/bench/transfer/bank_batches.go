@@ -1,5 +1,4 @@
-// The batch handlers of the bank, which BANK_HANDLERS=batch selects. Without this file, bank.go also
-// compiles with a library that has no batch handlers.
+// The batch handlers of the bank, which BANK_HANDLERS=batch selects.
 package main
 
 import (

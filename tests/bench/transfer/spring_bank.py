@@ -1,6 +1,5 @@
 """Compiles SpringBank.java together with the Java library."""
 
-import re
 from functools import cache
 from pathlib import Path
 
@@ -22,18 +21,9 @@ def command(tree: Path = ROOT) -> tuple[str, ...]:
     java = (str(require("maven")[1].resolve().with_name("java")), *QUICK_JVM)
     maven(library, "dependency:build-classpath", f"-Dmdep.outputFile={classes}/jars")
     class_path = ("-cp", f"{classes}:{(classes / 'jars').read_text()}")
-    sources = [*library.glob("src/main/**/*.java"), *_program_for(library, classes)]
+    # Today's program, so that each version runs the same load.
+    program = [Path(__file__).with_name(name) for name in ("SpringBank.java", "BatchHandlers.java")]
+    sources = [*library.glob("src/main/**/*.java"), *program]
     javac = [*java, "com.sun.tools.javac.Main", "-proc:none", *class_path]
     run_tool([*javac, "-d", classes, *sources], library)
     return (*java, *class_path, "bank.SpringBank")
-
-
-def _program_for(library: Path, folder: Path) -> list[Path]:
-    """Return the files of today's program, so that each version runs the same load."""
-    program = Path(__file__).with_name("SpringBank.java")
-    if (library / "src/main/java/trypact/client").is_dir():
-        return [program, program.with_name("BatchHandlers.java")]
-    # Before 0.7.0, the classes were in one package. The baselines run no batch handlers.
-    imports = re.compile(r"(?m)^import trypact\.(client|participant)\.")
-    (folder / program.name).write_text(imports.sub("import trypact.", program.read_text()))
-    return [folder / program.name]

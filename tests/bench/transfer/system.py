@@ -224,7 +224,7 @@ class System(Deployment):
     @cached_property
     def _go_program(self) -> str:
         program = f"{self._folder}/bank"
-        names = ["bank.go", "bank_batches.go"] if self._tree == ROOT else ["bank.go"]
+        names = ["bank.go", "bank_batches.go"]
         sources = [str(Path(__file__).with_name(name)) for name in names]
         go(self._tree / "sdk/go/integration", "build", "-o", program, *sources)
         return program

@@ -86,18 +86,31 @@ def libraries(results: BenchmarkResults) -> Table:
         [
             title(one.plain.load),
             describe(one.plain.load),
-            *(f"{each.rate:,.0f}" for each in (one.released, one.plain, one.batch)),
-            *(f"{ratio:.2f} x" for ratio in (one.plain_ratio, one.batch_ratio)),
+            *(f"{each.rate:,.0f}" for each in (one.plain, one.batch)),
+            f"{one.batch_to_plain:.2f} x",
         ]
         for one in results.libraries
     ]
     about = (
-        "[Transfers per second](../how-to/benchmark.md#go-and-java) with the plain handlers of "
-        "0.5.0, and with today's plain handlers and batch handlers.\nA refused transfer counts "
-        "too. The ratios are the medians of those within a round."
+        "[Transfers per second](../how-to/benchmark.md#go-and-java) with plain handlers and with "
+        "batch handlers.\nA refused transfer counts too. The ratios are the medians of those "
+        "within a round."
     )
-    columns = ["handler", "load", "0.5.0", "plain", "batch", "plain / 0.5.0", "batch / 0.5.0"]
-    return Table("Go and Java", about, columns, rows)
+    return Table("Go and Java", about, ["handler", "load", "plain", "batch", "batch / plain"], rows)
+
+
+def library_comparisons(results: BenchmarkResults) -> Table:
+    """Return a row for each load of the case `libraries`, with the rates of the last release."""
+    rows = []
+    for one in results.library_comparisons:
+        row = [title(one.plain.now.load), describe(one.plain.now.load)]
+        for each in (one.plain, one.batch):
+            row += [f"{each.released.rate:,.0f} → {each.now.rate:,.0f}", f"{each.ratio:.2f} x"]
+        rows.append(row)
+    release = results.library_comparisons[0].release
+    about = f"The rates of the previous table in {release} → now, measured in the same rounds."
+    columns = ["handler", "load", "plain", f"plain / {release}", "batch", f"batch / {release}"]
+    return Table("Go and Java, compared with the last release", about, columns, rows)
 
 
 def refusals(results: BenchmarkResults) -> Table:

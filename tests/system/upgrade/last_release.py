@@ -22,10 +22,6 @@ class Release(NamedTuple):
     commit: str
 
 
-# The working tree still reads the data of this release, but does not run beside it.
-RELEASE_0_5 = Release("0.5.0", "687f5550493cd64cd2d3c221db7f097b5a3dfe38")
-
-
 class ReleaseUnavailable(Exception):
     """No release is recorded, or this copy of the repository does not contain it."""
 
