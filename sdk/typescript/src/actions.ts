@@ -2,7 +2,6 @@
 
 import { Refuse } from "./answers.js";
 import type { ArrivedCall, Call, CallRequest, Operation } from "./call.js";
-import { forApplication } from "./call.js";
 import { givesUp, refuseAsNoPivot } from "./local-pivot.js";
 import { checkDuration, checkOptions, warnOfSpelling } from "./options.js";
 import { type Kind, participantOf } from "./transaction.js";
@@ -146,7 +145,7 @@ export async function parsed<T extends ArrivedCall>(
 ): Promise<T> {
   try {
     const payload = route.parse ? await route.parse(call.payload) : call.payload;
-    return forApplication({ ...call, payload });
+    return { ...call, payload };
   } catch (error) {
     if (error instanceof Refuse) throw error;
     const reason = `invalid payload: ${(error as Error)?.message ?? error}`;

@@ -1,7 +1,7 @@
 // The ways in which a handler or a completion ends.
 
 import { noteOrigin } from "./lost-refusals.js";
-import { checkDuration, checkOptions, rejectOldNames } from "./options.js";
+import { checkDuration, checkOptions } from "./options.js";
 
 const RESULT_BYTES_MAX = 64 * 1024;
 
@@ -47,8 +47,6 @@ export class Reserved {
     readonly expiresAt: Date,
   ) {}
 }
-
-rejectOldNames(Reserved.prototype, { at: "expiresAt" });
 
 /** A result has more than 64 KiB as JSON. Nothing was written. */
 export class ResultTooLarge extends Error {

@@ -1,7 +1,6 @@
 // A call as its handler sees it, and as the coordinator sends it.
 
 import { parse, stringify } from "./json.js";
-import { rejectOldNames } from "./options.js";
 import { type Kind, participantOf } from "./transaction.js";
 
 /** The phase of a branch for which the coordinator calls a handler. */
@@ -162,7 +161,7 @@ export class CallRequest {
 
   get envelope(): Envelope {
     const { database } = this.call;
-    if (!this.isForFence) return forApplication(this.call);
+    if (!this.isForFence) return { ...this.call };
     return { operation: "inspect", participant: this.participant, database };
   }
 
@@ -181,11 +180,6 @@ export class CallRequest {
     const optional = [not_after, tried, fence_id, timeout_ms, lockWait];
     return [xid, branch_id, action, kind, operation, ...optional].map((it) => `${it ?? ""}`);
   }
-}
-
-/** Returns the copy of a call that the application's code receives. @internal */
-export function forApplication<T extends ArrivedCall>(call: T): T {
-  return rejectOldNames({ ...call }, { branch_id: "branchId", timeout_ms: "timeoutMs" });
 }
 
 function sharedResult(results: Map<string, string>, branchId: string, ownId: string): unknown {

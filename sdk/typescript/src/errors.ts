@@ -2,7 +2,6 @@
 // can take an unknown outcome for a cancellation.
 
 import { describe } from "./log.js";
-import { rejectOldNames } from "./options.js";
 import type { Outcome } from "./transaction.js";
 
 /**
@@ -32,11 +31,6 @@ export class TransactionCancelled extends Error {
     this.reason = outcome.reason;
   }
 }
-
-// On the prototype, because some loggers read all own properties of an error.
-rejectOldNames(TransactionCancelled.prototype, {
-  transaction: "`instanceof TransactionCancelled` and the field outcome",
-});
 
 /**
  * The request was rejected, so it has neither started nor confirmed anything. Keep the xid, because

@@ -1,6 +1,5 @@
 // Checks the names of options, because JavaScript ignores a misspelt one, such as a timeout.
 
-const OLD_OPTIONS = ["attemptsMax"];
 const printedWarnings = new Set<string>();
 
 /** Throws a TypeError unless `options` is an object that has only allowed fields. */
@@ -8,9 +7,7 @@ export function checkOptions(place: string, options: unknown, allowed: readonly 
   if (typeof options !== "object" || options === null || options instanceof AbortSignal) {
     throw new TypeError(`trypact: ${place} needs an object of the form { ${allowed.join(", ")} }`);
   }
-  // An old option could also be inherited, or be the getter of a class.
-  const names = [...Object.keys(options), ...OLD_OPTIONS.filter((name) => name in options)];
-  const unknown = names.find((name) => !allowed.includes(name));
+  const unknown = Object.keys(options).find((name) => !allowed.includes(name));
   if (unknown === undefined) return;
   const similar = similarOption(unknown, allowed);
   const remedy = similar ? `use ${similar}` : `it accepts ${allowed.join(", ")}`;
@@ -41,23 +38,6 @@ export function checkParticipants(place: string, value: unknown): void {
     `trypact: ${place} needs names of participants or actions, as in requires: ["a", "b"] ` +
       'or tx.require("a", "b")',
   );
-}
-
-/**
- * Makes each read of an old name throw, and returns the object. JavaScript would read `undefined`,
- * and then take the wrong path or store a NULL.
- *
- * @param names maps each old name to its replacement
- */
-export function rejectOldNames<T extends object>(object: T, names: Record<string, string>): T {
-  for (const [oldName, replacement] of Object.entries(names)) {
-    Object.defineProperty(object, oldName, {
-      get() {
-        throw new TypeError(`trypact: the name "${oldName}" no longer exists; use ${replacement}`);
-      },
-    });
-  }
-  return object;
 }
 
 function similarOption(name: string, allowed: readonly string[]): string | undefined {

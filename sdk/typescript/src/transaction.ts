@@ -1,6 +1,6 @@
 // Branches and transactions as an initiator sees them, and their forms on the wire.
 
-import { checkDuration, checkOptions, rejectOldNames } from "./options.js";
+import { checkDuration, checkOptions } from "./options.js";
 import { freeId } from "./run.js";
 
 /**
@@ -179,10 +179,7 @@ export function decodeOutcome(wire: WireOutcome): Outcome {
   };
   // An outcome stays plain data for `structuredClone`, loggers and comparisons in tests.
   Object.defineProperty(outcome, "result", { enumerable: false });
-  return rejectOldNames(outcome, {
-    refused_branch_id: "refusedBranchId",
-    failed_branch_id: "failedBranchId",
-  });
+  return outcome;
 }
 
 /** @internal */
@@ -205,5 +202,5 @@ function decodeBranchOutcome(wire: WireOutcome["branches"][number]): BranchOutco
   const { id, kind, action, state, result, reason } = wire;
   const outcome: BranchOutcome = { id, kind, action, state, result, reason };
   if (wire.result_base64 !== undefined) outcome.resultBase64 = wire.result_base64;
-  return rejectOldNames(outcome, { result_base64: "resultBase64" });
+  return outcome;
 }

@@ -13,7 +13,7 @@ import { inspect, promisify } from "node:util";
 
 import { beginCall, Client, type Key, Participant, PENDING, propagating } from "../src/index.js";
 import { OutcomeUnknown, RequestRefused, TransactionCancelled } from "../src/index.js";
-import { Refuse, Reserved, RetryLater } from "../src/index.js";
+import { Refuse, RetryLater } from "../src/index.js";
 import { Bank, type Db, openPool, serve, variable } from "./bank.js";
 
 type Fault = (response: ServerResponse) => void;
@@ -195,36 +195,6 @@ test("import and require load the same copy of each export", async () => {
   for (const name in required) assert.equal(imported[name], required[name], name);
 });
 
-test("Reserved rejects the old name of its expiry", () => {
-  assert.throws(() => (new Reserved(null, new Date()) as any).at, /use expiresAt/);
-});
-
-test("JavaScript for 0.6.0 fails instead of running with another meaning", async (t) => {
-  const bank = await serveBank(t);
-  bank.finishTry = async () => new Refuse("NO");
-  const pay = (options: string) => `
-    const branch = { action: "bank.debit", payload: { cents: 5 }, ${options} };
-    new Client().execute("pay", [branch], { xid: "${bank.xid}" })`;
-  const fails = async (type: string, names: string, code: string, stderr: RegExp) => {
-    const head =
-      type === "module"
-        ? `import { ${names} } from "trypact"`
-        : `const { ${names} } = require("trypact")`;
-    const options = [`--input-type=${type}`, "--eval", `${head}; ${code}`];
-    await assert.rejects(promisify(execFile)(process.execPath, options), { stdout: "", stderr });
-  };
-  await fails("module", "Client, TrypactError", pay(""), /export (named )?'TrypactError'/);
-  await fails("module", "Client, Expiring", pay(""), /export (named )?'Expiring'/);
-  await fails("module", "Client", pay("attemptsMax: 1"), /attemptsMax; use attempts/);
-  await fails("commonjs", "Client", pay("__proto__: { attemptsMax: 1 }"), /use attempts/);
-  await assert.rejects(new Client().get(bank.xid), { code: "UNKNOWN_TRANSACTION" });
-
-  const report = `${pay("")}.catch((error) => console.log(error.transaction ? 409 : 503))`;
-  for (const type of ["module", "commonjs"]) {
-    await fails(type, "Client", report, /use `instanceof TransactionCancelled`/);
-  }
-});
-
 test("interactive transaction rejects a duplicate id, and rolls back", async (t) => {
   const tx = await new Client().begin("pay", { xid: (await serveBank(t)).xid });
   assert.deepEqual(await tx.try(debit), debit.payload);
@@ -278,7 +248,6 @@ test("names are converted at the wire, and the application's keys are not", asyn
     (error: TransactionCancelled) => error,
   );
   assert.deepEqual([outcome.refusedBranchId, outcome.failedBranchId], ["first", ""]);
-  assert.throws(() => (outcome as any).refused_branch_id, /use refusedBranchId/);
 });
 
 test("unknown option fails with the name of the right one", async (t) => {
@@ -296,6 +265,7 @@ test("unknown option fails with the name of the right one", async (t) => {
     [() => client.begin("pay", { timeoutMs: 1.5 }), /whole number of milliseconds/],
     [() => client.begin("pay", "order-17"), /needs an object/],
     [() => client.execute("pay", [{ ...debit, share_result: true }]), /use shareResult/],
+    [() => client.execute("pay", [{ ...debit, attemptsMax: 1 }]), /use attempts/],
     [() => client.get("x", { timeoutMs: 1 }), /it accepts signal/],
     [() => client.get("x", AbortSignal.abort()), /needs an object/],
     [() => client.attempt("x", { timeoutMs: 1 }), /it accepts signal/],
@@ -325,9 +295,6 @@ test("unknown option fails with the name of the right one", async (t) => {
   for (const [mistake, message] of mistakes) {
     await assert.rejects(async () => mistake(), { name: "TypeError", message });
   }
-  bank.finishTry = async (_, call: any) => call.branch_id;
-  assert.match(await bank.call("try"), /handler_failed/);
-  assert.match(String(bank.log), /use branchId/);
 });
 
 test("own field that resembles an option only warns, and only once", async (t) => {
