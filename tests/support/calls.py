@@ -62,24 +62,26 @@ def run_batch(
 
 def answer_one(participant: Participant, call: IncomingCall) -> Answer:
     """Run one call individually. Raises its error."""
-    return _only(on_worker(participant.fence, participant.runner.route, [call]))
+    return _only(on_worker(participant.fence, participant.runner.answer_calls, [call]))
 
 
 async def answer_async(participant: Participant, call: IncomingCall) -> Answer:
     """Do the same as `answer_one` on the running event loop."""
-    return _only(await greenlet_spawn(participant.runner.route, [call]))
+    return _only(await greenlet_spawn(participant.runner.answer_calls, [call]))
 
 
 def answer_many(participant: Participant, calls: Sequence[IncomingCall]) -> list[CallResult]:
     """Run the calls as a batch."""
-    return on_worker(participant.fence, lambda: participant.runner.route(calls, is_batch=True))
+    return on_worker(
+        participant.fence, lambda: participant.runner.answer_calls(calls, is_batch=True)
+    )
 
 
 async def answer_many_async(
     participant: Participant, calls: Sequence[IncomingCall]
 ) -> list[CallResult]:
     """Do the same as `answer_many` on the running event loop."""
-    return await greenlet_spawn(participant.runner.route, calls, is_batch=True)
+    return await greenlet_spawn(participant.runner.answer_calls, calls, is_batch=True)
 
 
 def _run_call(fence: Fence, call: IncomingCall, handler: Handler, work: Any) -> Answer:

@@ -43,5 +43,5 @@ def is_ready_but_unsent(branch: Branch, branches: Sequence[Branch]) -> bool:
 
 
 def _awaits_first_answer(branch: Branch) -> bool:
-    # The choice of a tenant's database is no answer, because the call is repeated at once.
+    # The choice of a tenant's database is no answer, because the call is sent again at once.
     return branch.state is BranchState.TRYING and branch.last_answer is None

@@ -177,7 +177,7 @@ class Draft:
         self._admits = self._admits or admits
 
     def write_lazily(self) -> None:
-        """Write a record that delays nothing."""
+        """Write a record for which the calls and the reply of this step do not wait."""
         self._writes = True
 
     def write_late_result(self) -> None:
@@ -202,10 +202,15 @@ class Draft:
 
     @property
     def may_have_lost_decision(self) -> bool:
-        """Whether only a refusal may cancel; see `Policy.deadlines_suspended_before`."""
+        """Whether the journal may have lost this transaction's decision.
+
+        Neither the deadline nor failed calls may then cancel it, but a refusal may. See
+        `Policy.deadlines_suspended_before`.
+        """
         tx = self.tx
         is_unconfirmed = tx.created_at < self.policy.deadlines_suspended_before and not tx.decided
-        # The fence has shown that the pivot had no result, so its next answer decides.
+        # The fence has shown that the pivot has no result. So no decision was lost, and the pivot's
+        # next answer decides.
         awaits_pivot = tx.doubt is Doubt.NO_CANCEL_DUE and tx.pivot_sent
         return is_unconfirmed or (tx.doubt is not None and not awaits_pivot)
 
@@ -230,17 +235,18 @@ class Draft:
             elif spec.delay_ms:
                 self.update_branch(index, due_at=self.now + spec.delay_ms * MILLISECOND)
             elif branch.due_at:
-                # The back-off belonged to Try, and the next operation is another one.
+                # This back-off belonged to the Try, and must not delay its Confirm or Cancel.
                 self.update_branch(index, due_at=0)
         self.write_forced()
 
     # ------------------------------------------------------------ the protocol
 
     def extend_deadline_by_clock_step(self) -> None:
-        """Give a new transaction the time back that a step of the journal's clock has taken.
+        """Extend the deadline by a forward step of the journal's clock.
 
-        The deadline stays after a Try was OK, because its reservation may have ended: the clock
-        also steps when its machine was paused.
+        The step would otherwise use up the transaction's timeout. Once a Try is OK, the deadline
+        stays: the clock also steps after its machine was paused, and the reservation may then
+        really have expired.
         """
         tx = self.tx
         step = self.policy.clock_step
@@ -266,14 +272,19 @@ class Draft:
 
     @property
     def _is_suspended(self) -> bool:
-        """Whether nothing happens after the deadline, because the decision may be lost."""
+        """Whether the deadline has passed while the decision may be lost.
+
+        The transaction then gets neither a decision nor a call.
+        """
         return self.now >= self.tx.deadline_at and self.may_have_lost_decision
 
     def _decide_if_due(self) -> None:
         if self._is_suspended:
             return
         is_late = self.now >= self.tx.deadline_at
-        # If every Try was OK before this step, the decision was held, and reservations have ended.
+        # A last OK that arrives just after the deadline still confirms. But if all Tries were OK
+        # before this step, the decision was held back past the deadline, and the reservations may
+        # have expired.
         if self.tx.auto_commit and self.all_tried() and not (is_late and self._was_ready()):
             self.decide(Decision.CONFIRM)
         elif is_late:
@@ -332,9 +343,9 @@ class Draft:
                 self._call(index, branch, operation, decision)
             elif allowed_at < wake_at:
                 wake_at = allowed_at
-        # Read after the loop: sending a pivot removes the deadline.
         if decision is not UNDECIDED:
             return wake_at
+        # The deadline is read after the loop, because sending a pivot removes it.
         deadline_at = self.tx.deadline_at
         if self.tx.created_at < self.policy.deadlines_suspended_before:
             deadline_at = max(deadline_at, now + HISTORY_POLL_US)
@@ -346,7 +357,8 @@ class Draft:
         is_retry = state is branch.state
         attempt = branch.attempt + 1 if is_retry else 1
         if branch.spec.delay_ms and not is_retry:
-            # So that no coordinator cancels it after a crash, even if its clock is behind.
+            # The first call of a delayed delivery needs a durable record. Otherwise, after a crash,
+            # a coordinator whose clock is behind could cancel a delivery that was sent.
             self.write_forced()
         timeout_us = self.policy.call_timeout_us(branch.spec.action)
         answer_due_at = self.now + timeout_us
@@ -383,7 +395,8 @@ class Draft:
     def _start_pivot(self, index: int, pivot: Branch) -> int:
         """Let the pivot's Try run, and return the instant of its first call.
 
-        The initiator runs the Try of a local commit, which is called only if no report arrives.
+        The initiator runs the Try of a local commit itself. The coordinator calls that Try only if
+        the initiator's report does not arrive in time.
         """
         tx = self.tx
         self._record_pivot_sent(pivot)
@@ -486,7 +499,7 @@ def _predecessors_done(
 
 
 def _bounded(timeline: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """Replace the middle of a timeline that exceeds its limit by one entry, and its last skips."""
+    """Shorten a timeline that exceeds its limit, by replacing its middle with one OMITTED entry."""
     if len(timeline) <= TIMELINE_ENTRIES_MAX:
         return timeline
     head = TIMELINE_ENTRIES_MAX // 2
@@ -494,7 +507,7 @@ def _bounded(timeline: tuple[Entry, ...]) -> tuple[Entry, ...]:
     omitted = sum(
         entry.number if entry.kind is EntryKind.OMITTED else 1 for entry in timeline[head:-tail]
     )
-    # Only these entries have the results of the skips.
+    # The latest skips in the middle are kept, because their results are stored nowhere else.
     skips = [entry for entry in timeline[head:-tail] if entry.skip_result][-tail // 2 :]
     gap = Entry(timeline[-tail].at, EntryKind.OMITTED, number=omitted - len(skips))
     return (*timeline[:head], *skips, gap, *timeline[-tail:])

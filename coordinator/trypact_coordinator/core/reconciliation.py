@@ -359,7 +359,8 @@ def _recover_decision(draft: Draft, results: Mapping[str, bytes]) -> None:
         if branch.spec.share_result and branch.spec.id in results:
             draft.branches[index] = replace(branch, result=results[branch.spec.id])
         elif lacks_result(branch, branch.fence, is_confirmed) and branch.spec.id not in results:
-            # The next inspection replays the Try.
+            # The next inspection sends a duplicate Try, to read the result that the fence has
+            # stored.
             verdict = Doubt.NOT_INSPECTED
         elif branch.spec.share_result and branch.fence is None and not branch.tried:
             # The unread fence may have a result that the Cancel of a later step needs.

@@ -340,9 +340,9 @@ def _idle(draft: Draft, event: Idle) -> None:
 def _recovered(draft: Draft, event: Recovered) -> None:
     """Account for the calls that the previous coordinator may have sent without recording them.
 
-    Before the decision, only the call of a pivot is preceded by a record. Any other Try may have
-    been sent, retried or answered since the last record. So each unanswered Try is assumed to be
-    running, and its Cancel has to wait for an answer or for the Try's timeout.
+    Before the decision, the journal records only of a pivot that it was sent. Any other Try may
+    have been sent, retried or answered since the last record. So each unanswered Try is assumed to
+    be running, and its Cancel has to wait for an answer or for the Try's timeout.
     """
     undecided = draft.tx.state is State.TRYING
     new_epoch = event.epoch != draft.tx.epoch

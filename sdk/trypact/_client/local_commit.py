@@ -37,7 +37,7 @@ class LocalResult(NamedTuple):
     # Whether the error is that of the function or its COMMIT, which the caller may want to catch.
     is_callers_error: bool = False
     # Whether the method that returned this result may be called again. Never True after
-    # `try_function` has started the function.
+    # `store_as_try` has started the function.
     is_transient: bool = False
 
 
@@ -59,7 +59,7 @@ class LocalCommit(Protocol):
         """Return the fence's time. Unlike the other methods, it does not block."""
         ...
 
-    def try_function(self, grant: Grant, timeout_s: float) -> LocalResult:
+    def store_as_try(self, grant: Grant, timeout_s: float) -> LocalResult:
         """Run the function as the pivot's Try, unless the fence already has an answer."""
         ...
 

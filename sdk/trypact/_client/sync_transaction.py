@@ -24,10 +24,10 @@ class _Block(BranchRegistrar):
     def __init__(
         self,
         *arguments: Any,
-        run: Callable[[RpcSteps[Any]], Any],
+        perform_requests: Callable[[RpcSteps[Any]], Any],
     ) -> None:
         super().__init__(*arguments)
-        self._run = run
+        self._perform_requests = perform_requests
 
     def __enter__(self) -> Self:
         self._enter()
@@ -35,7 +35,7 @@ class _Block(BranchRegistrar):
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         with self._exiting(error) as steps:
-            self._run(steps)
+            self._perform_requests(steps)
 
     @overload
     def try_(
@@ -95,7 +95,7 @@ class _Block(BranchRegistrar):
             RequestRefused: the request was rejected for another reason, such as an invalid
                 argument, an unknown action or an unavailable participant.
         """
-        return self._run(self._try(action, payload, returns, **options))
+        return self._perform_requests(self._try(action, payload, returns, **options))
 
     def outgoing(self, name: str) -> OutgoingCall:
         """Begin a call to a service that joins this transaction, as `OutgoingCall.begin` does.
@@ -120,7 +120,7 @@ class _Block(BranchRegistrar):
             NoTransaction: it is called in a participant's handler.
             TrypactError: the transaction could not be started on the coordinator.
         """
-        call: OutgoingCall = self._run(self._outgoing(name))
+        call: OutgoingCall = self._perform_requests(self._outgoing(name))
         return call
 
 
@@ -142,10 +142,10 @@ class SyncTransaction(_Block, InitiatedTransaction[str]):
         return super().__enter__()
 
     def _begin_now(self) -> Any:
-        return self._run(self._ensure_begun())
+        return self._perform_requests(self._ensure_begun())
 
     def _run_delivery(self, steps: RpcSteps[str]) -> str:
-        branch_id: str = self._run(steps)
+        branch_id: str = self._perform_requests(steps)
         return branch_id
 
 
@@ -161,4 +161,4 @@ class SyncJoinedTransaction(_Block, JoinedTransactionBase):
     """
 
     def _end_call_now(self) -> None:
-        self._run(self._end_call())
+        self._perform_requests(self._end_call())

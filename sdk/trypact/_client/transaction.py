@@ -24,12 +24,12 @@ class _Block(BranchRegistrar):
     def __init__(
         self,
         *arguments: Any,
-        run: Callable[[RpcSteps[Any]], Coroutine[Any, Any, Any]],
-        run_shielded: Callable[[RpcSteps[None]], Awaitable[None]],
+        perform_requests: Callable[[RpcSteps[Any]], Coroutine[Any, Any, Any]],
+        perform_shielded: Callable[[RpcSteps[None]], Awaitable[None]],
     ) -> None:
         super().__init__(*arguments)
-        self._run = run
-        self._run_shielded = run_shielded
+        self._perform_requests = perform_requests
+        self._perform_shielded = perform_shielded
 
     async def __aenter__(self) -> Self:
         self._enter()
@@ -37,7 +37,7 @@ class _Block(BranchRegistrar):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         with self._exiting(error) as steps:
-            await self._run_shielded(steps)
+            await self._perform_shielded(steps)
 
     @overload
     def try_(
@@ -97,7 +97,7 @@ class _Block(BranchRegistrar):
             RequestRefused: the request was rejected for another reason, such as an invalid
                 argument, an unknown action or an unavailable participant.
         """
-        return self._run(self._try(action, payload, returns, **options))
+        return self._perform_requests(self._try(action, payload, returns, **options))
 
     async def outgoing(self, name: str) -> OutgoingCall:
         """Begin a call to a service that joins this transaction, as `OutgoingCall.begin` does.
@@ -122,7 +122,7 @@ class _Block(BranchRegistrar):
             NoTransaction: it is called in a participant's handler.
             TrypactError: the transaction could not be started on the coordinator.
         """
-        call: OutgoingCall = await self._run(self._outgoing(name))
+        call: OutgoingCall = await self._perform_requests(self._outgoing(name))
         return call
 
 
@@ -145,10 +145,10 @@ class Transaction(_Block, InitiatedTransaction[Coroutine[Any, Any, str]]):
         return await super().__aenter__()
 
     def _begin_now(self) -> Any:
-        return self._run(self._ensure_begun())
+        return self._perform_requests(self._ensure_begun())
 
     def _run_delivery(self, steps: RpcSteps[str]) -> Coroutine[Any, Any, str]:
-        return self._run(steps)
+        return self._perform_requests(steps)
 
 
 class JoinedTransaction(_Block, JoinedTransactionBase):
@@ -163,4 +163,4 @@ class JoinedTransaction(_Block, JoinedTransactionBase):
     """
 
     async def _end_call_now(self) -> None:
-        await self._run_shielded(self._end_call())
+        await self._perform_shielded(self._end_call())

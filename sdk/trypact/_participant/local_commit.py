@@ -162,7 +162,7 @@ class StoreFunction:
         _require_no_atomic(self._runner.databases.fence(self._database))
         self._require_writable()
         tried = [branch for branch in branches if not branch.is_delivery]
-        # The pivot must follow all Tries, but lists only those that no other branch follows. The
+        # The pivot must follow all Tries, but lists only those that no other Try follows. The
         # rest are implied, and listing them could exceed the limit on shared results.
         earlier = {each for branch in tried for each in branch.after}
         last = [branch.id for branch in tried if branch.id not in earlier]
@@ -222,7 +222,7 @@ class StoreFunction:
 
     # ------------------------------------------------------------ the Try
 
-    def try_function(self, grant: Grant, timeout_s: float) -> LocalResult:
+    def store_as_try(self, grant: Grant, timeout_s: float) -> LocalResult:
         """Run the function, unless the fence already has an answer.
 
         No error is retried once the function has started, because a rollback does not undo its

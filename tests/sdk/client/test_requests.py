@@ -39,7 +39,9 @@ SETTLED = initiator_pb2.GetDecisionResponse(decision=transaction_pb2.DECISION_CA
 
 def opened(script: Script, request_timeout: float = 10.0) -> SyncTransaction:
     begin = _requests.build_begin("order", "17", 5.0, {"order": "17"}, "")
-    tx = SyncTransaction(script.rpc_client(request_timeout), begin, True, "settled", run=script.run)
+    tx = SyncTransaction(
+        script.rpc_client(request_timeout), begin, True, "settled", perform_requests=script.run
+    )
     # As `_enter` does, without the context managers.
     tx._entered = True
     return tx

@@ -157,13 +157,13 @@ class Stall:
 def before_claim(monkeypatch: pytest.MonkeyPatch) -> Stall:
     """Freezes the first initiator between the coordinator's reply and its local transaction."""
     stall = Stall()
-    run = StoreFunction.try_function
+    run = StoreFunction.store_as_try
 
     def stalled(*arguments: Any) -> Any:
         stall()
         return run(*arguments)
 
-    monkeypatch.setattr(StoreFunction, "try_function", stalled)
+    monkeypatch.setattr(StoreFunction, "store_as_try", stalled)
     return stall
 
 

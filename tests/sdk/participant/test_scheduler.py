@@ -65,7 +65,9 @@ class FakeParticipant:
         xid = call.xid
         return None if xid.startswith("single") else OTHER if xid.startswith("other") else USUAL
 
-    def route(self, calls: Sequence[IncomingCall], *, is_batch: bool) -> Sequence[CallResult]:
+    def answer_calls(
+        self, calls: Sequence[IncomingCall], *, is_batch: bool
+    ) -> Sequence[CallResult]:
         if is_batch:
             return self._run_batch(calls)
         return [await_only(self._run_async(*calls)) if self.is_async else self._run_one(*calls)]

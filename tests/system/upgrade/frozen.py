@@ -19,13 +19,17 @@ MIGRATIONS = (
 )
 FORMATS = "tests/system/upgrade/formats"
 ROUTINES = "sdk/trypact/fence/_routines"
-# The changelog names this command if users must install the routines again.
-INSTALL_ROUTINES = "trypact fence sql"
+# The changelog has this instruction if users must install the routines again.
+INSTALL_ROUTINES = "Run `trypact fence sql`"
 
 _COMMENT = re.compile(r"(?m)^\s*(--|#).*$")
 # The table, and the signatures of the routines without a leading underscore.
 _INTERFACE = re.compile(
     r"CREATE TABLE .*?;|(?:FUNCTION|PROCEDURE) trypact_\w+\(.*?(?= LANGUAGE| SQL SECURITY)"
+)
+# Statements that only remove routines, on MySQL and on PostgreSQL. They install nothing.
+_DROP = re.compile(
+    r"DROP PROCEDURE IF EXISTS \w+ \$\$ | DO \$\$(?:(?!END \$\$;).)*DROP FUNCTION.*?END \$\$;"
 )
 _BUF_FOUND_CHANGES = 100
 
@@ -60,11 +64,11 @@ def stored_formats(released: Path, current: Path) -> Iterator[str]:
 def fence_routines(released: Path, current: Path) -> Iterator[str]:
     newest_changes = (current / "CHANGELOG.md").read_text().split("\n## ")[1]
     for path in _paths(released, f"{ROUTINES}/*.sql"):
-        old, new = _code(released / path), _code(current / path)
+        old, new = (_DROP.sub("", _code(tree / path)) for tree in (released, current))
         for part in set(_INTERFACE.findall(old)) - set(_INTERFACE.findall(new)):
             yield f"{path}: no longer has {part}"
         if old != new and INSTALL_ROUTINES not in newest_changes:
-            yield f"{path}: is changed, so the changelog must tell users to run {INSTALL_ROUTINES}"
+            yield f"{path}: is changed, so the changelog must tell users: {INSTALL_ROUTINES}"
 
 
 CHECKS = (grpc_contract, http_contract, migrations, stored_formats, fence_routines)

@@ -31,7 +31,7 @@ payload = b'{"id": 1, "n": 10}'
 for operation, xid in (argument.split(":") for argument in sys.argv[1:]):
     call = IncomingCall(xid, "b", "bank.hold", Kind.TCC, Operation(operation), payload=payload)
     # The method is named `run` in 0.7.0.
-    answers = (getattr(bank.runner, "route", None) or bank.runner.run)([call])
+    answers = (getattr(bank.runner, "answer_calls", None) or bank.runner.run)([call])
     assert answers == [Ok()], answers
 """
 

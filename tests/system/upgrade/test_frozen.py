@@ -90,6 +90,7 @@ def test_migration_check_reports_a_number_that_is_released(tree: Path) -> None:
 
 def test_routine_check_accepts_a_new_body_only_with_a_note_in_the_changelog(tree: Path) -> None:
     edit(tree / ROUTINES / "postgresql.sql", "BEGIN\n", "BEGIN\n  PERFORM 1;\n")
+    edit(tree / "CHANGELOG.md", "## Unreleased\n", "## Unreleased\n\nSkip `trypact fence sql`.\n")
     (complaint,) = frozen.fence_routines(ROOT, tree)
     edit(tree / "CHANGELOG.md", "## Unreleased\n", "## Unreleased\n\nRun `trypact fence sql`.\n")
 

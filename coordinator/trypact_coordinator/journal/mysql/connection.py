@@ -157,7 +157,7 @@ class MysqlConnection(Connection):
         send = partial(self._send, statements)
         if self._is_atomic:
             return await send()
-        return await _repeated(send, 1 if self._in_transaction else _ATTEMPTS_MAX)
+        return await _with_retries(send, 1 if self._in_transaction else _ATTEMPTS_MAX)
 
     async def run_many(self, query: bytes, rows: Sequence[Mapping[str, Any]]) -> None:
         for first in range(0, len(rows), _ROWS_IN_QUERY):
@@ -184,7 +184,7 @@ class MysqlConnection(Connection):
                 self._is_atomic = False
             return result
 
-        return await _repeated(attempt, _ATTEMPTS_MAX)
+        return await _with_retries(attempt, _ATTEMPTS_MAX)
 
     async def commit(self, query: bytes, parameters: Mapping[str, Any] | None) -> Sequence[Row]:
         """Run the last query of `atomically`, and commit in the same request."""
@@ -311,7 +311,7 @@ def statements_of(query: bytes, parameters: Mapping[str, Any] | None) -> list[by
         raise InvalidRecord(str(error)) from error
 
 
-async def _repeated(attempt: Callable[[], Awaitable[_ResultT]], attempts_max: int) -> _ResultT:
+async def _with_retries(attempt: Callable[[], Awaitable[_ResultT]], attempts_max: int) -> _ResultT:
     """Retry a commit after conflicts. Raises JournalUnavailable after the last attempt."""
     for number in count(1):
         try:

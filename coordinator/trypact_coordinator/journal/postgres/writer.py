@@ -1,7 +1,7 @@
 """The writer of a PostgreSQL journal.
 
-An advisory lock of its session, which coordinators share, excludes commands such as `trypact
-journal migrate`.
+Each coordinator's writer holds an advisory lock in shared mode. Commands that need the journal
+alone, such as `trypact journal migrate`, take that lock exclusively.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -20,15 +20,19 @@ from trypact_coordinator.journal.schema import create_or_require_schema
 
 # Identifies the journal's lock among the advisory locks of a database ("trya").
 _LOCK_KEY = 0x74727961
-# Of the lock under which coordinators start one after the other.
+# The key of a second advisory lock, which lets only one coordinator start at a time.
 _START_KEY = _LOCK_KEY + 1
 _LOCK_WAIT_MS = 300
 _BACKEND_PID = b"SELECT pg_backend_pid()"
-# Other clients of the pooler may take the session between two statements.
+# How often to check for a pooler. One check can miss it, because another client of the pooler may
+# take the session between the two statements.
 _POOLER_CHECKS = 5
-# A lost session in the middle of a commit keeps the lease locked: it can neither be used nor ended.
-# Any lost session keeps the journal's lock until the server detects that the client is gone.
-# A takeover must survive a crash of the server, even if the role's default is `off`.
+# The reasons for these settings:
+# * A takeover must survive a crash of the server, even if the role's default is an asynchronous
+#   commit.
+# * A session that is lost during a commit keeps the lease's row locked, so that the lease can be
+#   neither used nor taken over.
+# * Any lost session keeps the journal's lock until the server detects that the client is gone.
 _SETTINGS = b"""
 SET synchronous_commit = 'on';
 SET idle_in_transaction_session_timeout = '2s'; SET tcp_user_timeout = '10s';
@@ -57,7 +61,8 @@ class PostgresWriter(Writer):
         try:
             return await self._current().atomically(lock_and_work)
         except (InvalidRecord, RowLocked):
-            # At a rollback, psycopg deallocates all statements if it has prepared any of its own.
+            # At a rollback, psycopg may deallocate all prepared statements, including ours. That
+            # cannot be observed, so they are deallocated here and prepared again.
             self._prepared.clear()
             await self.run(b"DEALLOCATE ALL", None)
             raise
@@ -95,7 +100,7 @@ class PostgresWriter(Writer):
     @asynccontextmanager
     async def _starting(self, connection: Connection) -> AsyncIterator[Location]:
         info = cast("PostgresConnection", connection).info
-        # A pooler reports a process id of its own.
+        # A pooler reports its own process id instead of the backend's.
         if connection.session != info.backend_pid:
             await _require_own_session(connection)
         if not await acquire_lock(connection, exclusive=self._exclusive):

@@ -6,7 +6,8 @@ after a decision precede new Tries. Retries precede both but get at most half of
 that calls that keep failing do not stop the others.
 
 A call's timeout starts when it is sent. While an instance fails, `InFlightLimit` lets a few calls
-probe it and the others stay queued, so that all continue with its first response.
+probe it. The other calls stay queued instead of backing off, so that they are sent as soon as the
+instance responds.
 
 A queued call keeps its transaction in memory. Admission control keeps the queue of new Tries short,
 but neither that of deliveries nor that of retries, so a backlog of these waits in the journal.
@@ -101,7 +102,8 @@ INSTANCES_MAX = 64
 # A participant can invent databases, so their idle queues are removed after so many new queues.
 NEW_QUEUES_MAX = 4_096
 
-# After a timeout or an overload, an instance gets one call in this time while others have capacity.
+# After a timeout or an overload, an instance gets only one probe call in each such interval, as
+# long as other instances have capacity.
 AVOID_MS = 5_000
 
 # The calls in flight of an action, and of one database's action, are at most these multiples of
@@ -122,10 +124,11 @@ UNRESPONSIVE_FAILURES = 8
 
 # From this share of the memory for transactions on, a backlog waits in the journal.
 BACKLOG_MEMORY_SHARE = 0.25
-# The shortest delay there lets a transaction leave memory. It grows with the time since the
-# decision, so that a large backlog is not loaded again and again.
-BACKLOG_DEFERRAL_MS = 10_000
-BACKLOG_DEFERRAL_MS_MAX = 60_000
+# The delay of a call that waits in the journal. The minimum is long enough for its transaction to
+# be evicted from memory. The delay grows with the time since the decision, so that a large backlog
+# is not loaded again and again.
+BACKLOG_DELAY_MS = 10_000
+BACKLOG_DELAY_MS_MAX = 60_000
 _REMEMBERED_US = 60 * SECOND
 
 # The answers to calls that are not sent.
@@ -196,9 +199,11 @@ class ActionQueue:
         self.retries: deque[Call] = deque()
         self.decided: deque[Call] = deque()
         self.new: deque[Call] = deque()
-        # Whether only the end of one of its own calls, or a new call, can let it continue.
+        # Whether `_send_queued` skips this queue, because it cannot send until one of its calls
+        # ends or a new call arrives.
         self.is_blocked = False
-        # Until when admission considers that the last response was quick, or that of an overload.
+        # For admission control: until when the last response counts as quick, and until when it
+        # counts as an overload.
         self.quick_until = 0
         self.overloaded_until = 0
         # The number of consecutive calls without a response, and the last one's error.
@@ -215,7 +220,8 @@ class ActionQueue:
         """The number of queued calls that would delay a new transaction."""
         if not self.database:
             return self.length - len(self.retries)
-        # The retries of many databases fill the workers that they share, unless they are down.
+        # The databases of a participant share its workers, so their retries delay new calls too. A
+        # database that does not respond counts as having no queue.
         return 0 if self.failures else self.length
 
     @property
@@ -240,7 +246,10 @@ class InstanceCalls:
         self.is_removed = False
 
     def is_avoided(self, now: int) -> bool:
-        """Whether the instance may be hung, and is not due for a call that shows it."""
+        """Whether to prefer other instances, because this one may be hung.
+
+        That holds while its next probe call is not due, or is still in flight.
+        """
         return bool(self.avoided_until) and (now < self.avoided_until or self.in_flight > 0)
 
     def on_failure(self, sent_at: int, now: int, *, is_overload: bool) -> None:
@@ -256,7 +265,10 @@ class InstanceCalls:
 
 
 class Dispatcher:
-    """Sends the core's calls; each gets exactly one answer, in a later turn of the event loop.
+    """Sends the core's calls, and reports each answer in a later turn of the event loop.
+
+    A queued call that is no longer outstanding is dropped without an answer, and a call that has
+    timed out may get a second, late answer.
 
     Args:
         transport: sends a call to an endpoint.
@@ -344,8 +356,8 @@ class Dispatcher:
             tx = self._peek(call.xid)
             waited_ms = (now - tx.decided_at) // MILLISECOND if tx and tx.decided else 0
             after_ms = (waited_ms - call.branch.delay_ms) // 4
-            after_ms = min(max(after_ms, BACKLOG_DEFERRAL_MS), BACKLOG_DEFERRAL_MS_MAX)
-            self._defer_call(queue.participant, call, Retry(after_ms, why, failure))
+            after_ms = min(max(after_ms, BACKLOG_DELAY_MS), BACKLOG_DELAY_MS_MAX)
+            self._answer_unsent(queue.participant, call, Retry(after_ms, why, failure))
             return
         if not queue.length:
             queue.participant.waiting.append(queue)
@@ -378,7 +390,7 @@ class Dispatcher:
         return ""
 
     def has_room(self, participant: str) -> bool:
-        """Whether further retries for a participant would be queued, and not deferred again."""
+        """Whether further retries for a participant would be queued instead of postponed."""
         found, memory = self._participants.get(participant), self._load.memory_use(self._settings)
         return not (found and found.waiting) or memory < BACKLOG_MEMORY_SHARE / 2
 
@@ -467,18 +479,19 @@ class Dispatcher:
             return True
         is_too_late = _is_new(call) and (tx.decided or now >= tx.deadline_at)
         if is_too_late:
-            self._defer_call(queue.participant, call, _TOO_LATE)
+            self._answer_unsent(queue.participant, call, _TOO_LATE)
         return is_too_late
 
     def _send(self, queue: ActionQueue, call: Call, now: int) -> bool:
-        """Send a call, or defer it; return False if it must wait for capacity."""
+        """Send a call, or answer it unsent; return False if it must wait for capacity."""
         participant = queue.participant
-        # Many databases of one server hang together, and must leave capacity for the others.
+        # All calls to a failing database count as retries. The databases of one server hang
+        # together, and would otherwise use all capacity.
         is_retry = call.attempt > 1 or bool(queue.database and queue.failures)
         calls_max = self._concurrency * participant.instances
         if _has_its_share(queue, calls_max):
             return False
-        # A few retries of a working queue do not wait for those of the others.
+        # A healthy queue may send a few retries even if other queues have used up their share.
         is_rare = queue.retries_in_flight < CALLS_MIN and queue.failures < FAILURES_MIN
         if is_retry and not is_rare and participant.retries_in_flight >= calls_max * RETRY_SHARE:
             return False
@@ -486,9 +499,9 @@ class Dispatcher:
         if instance is None:
             answer = without_endpoint(participant.route, call.branch, now)
             if answer.failure is Failure.NO_HANDLER:
-                # No response would reset the count.
+                # No call of this action is sent, so no response could reset its failures.
                 queue.failures = 0
-            self._defer_call(participant, call, answer)
+            self._answer_unsent(participant, call, answer)
             return True
         if not instance.has_capacity(is_retry):
             return False
@@ -506,7 +519,10 @@ class Dispatcher:
     def _next_instance(
         self, queue: ActionQueue, call: Call, is_retry: bool, now: int
     ) -> InstanceCalls | None:
-        """Return the next instance with capacity, an avoided one last. Else any, or None."""
+        """Return the next instance with capacity, preferring one that is not avoided.
+
+        If all are full, it returns a full instance, and None if no instance serves the call.
+        """
         participant = queue.participant
         if participant.route is None:
             participant.route = self._routes.route(participant.name)
@@ -573,7 +589,8 @@ class Dispatcher:
         if instance.is_removed:
             answer, kind = _REMOVED, Unknown
         elif not self._update_limits(instance, call, answer, sent_at, position, now):
-            # Otherwise an instance that fails at once would send its whole queue into back-off.
+            # The call's slot stays occupied until the probe interval ends. Otherwise an instance
+            # that fails at once would send its whole queue into back-off.
             interval_us = self._settings.probe_interval_ms * MILLISECOND
             pause_us = min(sent_at + interval_us - now, interval_us)
         if kind is not DatabaseChosen:
@@ -615,7 +632,8 @@ class Dispatcher:
         # An error of a handler is a response too, and proves that the participant works.
         if type(answer) is Unknown and not answer.responded:
             participant.failures += 1
-            # A result since the call was sent shows that only some calls fail.
+            # The failure counts only if the instance has returned no result since this call was
+            # sent.
             queue.failures += sent_at >= instance.worked_at
             queue.last_error = answer
             serves_others = queue.database and answer.failure is Failure.DATABASE_UNAVAILABLE
@@ -628,7 +646,8 @@ class Dispatcher:
             queue.quick_until, queue.overloaded_until = 0, now + _REMEMBERED_US
             instance.on_failure(sent_at, now, is_overload=True)
             return False
-        # An instance that has stalled also answers RETRY, while an earlier attempt still runs.
+        # RETRY does not show that the instance works, because a stalled instance sends it while an
+        # earlier attempt still runs.
         if type(answer) is not Retry:
             instance.limit.on_response(sent_at, now, position, call.timeout_ms * MILLISECOND)
             instance.worked_at, instance.avoided_until = now, 0
@@ -639,13 +658,14 @@ class Dispatcher:
                     other.failures = 0
             self._on_reconnect(participant.name)
         queue.failures = 0
-        # Overloaded workers take longer, because a call waits for them for half of its timeout.
+        # An overloaded participant queues a call for up to half of its timeout, so an earlier
+        # response shows that it has free workers.
         is_quick = now < sent_at + call.timeout_ms * MILLISECOND / 2
         queue.quick_until = now + _REMEMBERED_US if is_quick else 0
         queue.backlog.responses += type(answer) is not DatabaseChosen
         return True
 
-    def _defer_call(self, participant: ParticipantQueue, call: Call, answer: Retry) -> None:
+    def _answer_unsent(self, participant: ParticipantQueue, call: Call, answer: Retry) -> None:
         """Answer a call that was not sent, in a later turn of the event loop."""
         participant.attempts[call.operation, None] += 1
         self._stats.on_call(call.transaction_name, call.branch.action, SERIES_ERRORS, None)

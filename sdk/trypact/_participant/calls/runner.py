@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class Rehearsed(Exception):
-    """Always raised after the handler of a rehearsal, so that the fence rolls back its writes."""
+    """Raised when a rehearsal's handler has returned or refused, so that the fence rolls back."""
 
 
 class BatchKey(NamedTuple):
@@ -104,7 +104,9 @@ class Runner:
             return None
         return key if self.databases.is_identified(call.database, call.fence_id) else None
 
-    def route(self, calls: Sequence[IncomingCall], *, is_batch: bool = False) -> list[CallResult]:
+    def answer_calls(
+        self, calls: Sequence[IncomingCall], *, is_batch: bool = False
+    ) -> list[CallResult]:
         """Pass calls to their fence with their handler, and return the answers.
 
         It takes one call, or a batch with one database and one `batch_key`. It blocks, and needs a
@@ -212,7 +214,7 @@ class Runner:
     def check_database(self) -> None:
         """Compare the handlers with the only database; tenants are compared at their first call.
 
-        It blocks as `route` does. Raises UnfitTable and FenceUnavailable.
+        It blocks as `answer_calls` does. Raises UnfitTable and FenceUnavailable.
         """
         if self.databases.are_named:
             return

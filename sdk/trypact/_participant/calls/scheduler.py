@@ -406,7 +406,7 @@ class Scheduler:
         """Return the result or the error of each call, so that no call stays unanswered."""
         try:
             with self._context():
-                results = self._runner.route([one.call for one in queued], is_batch=is_batch)
+                results = self._runner.answer_calls([one.call for one in queued], is_batch=is_batch)
             return list(zip(queued, results, strict=True))
         except BaseException as error:
             if len(queued) == 1 or isinstance(error, FenceUnavailable | OtherFence):

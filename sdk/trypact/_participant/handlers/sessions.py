@@ -45,7 +45,7 @@ def blocking_handler(
     takes_connection, session_type = _annotated_handle(
         subject, function, position, is_async=is_async
     )
-    call = partial(_invoke_or_abandon_sessions, call)
+    call = partial(_invoke_and_abandon_sessions_on_failure, call)
     if takes_connection:
         return call
 
@@ -64,7 +64,9 @@ def blocking_handler(
     return invoke_with_session
 
 
-def _invoke_or_abandon_sessions(function: Callable[..., object], *arguments: object) -> object:
+def _invoke_and_abandon_sessions_on_failure(
+    function: Callable[..., object], *arguments: object
+) -> object:
     """Invoke a handler. If it fails or refuses a call, its tasks may no longer use its session.
 
     Tasks that the handler has started could otherwise continue to write after the rollback.
