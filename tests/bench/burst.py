@@ -1,4 +1,4 @@
-"""Bursts: the SDK's client starts many transactions at once, and repeats those that are rejected.
+"""Bursts: the SDK's client starts many transactions at once, and retries those that are rejected.
 
 A large burst should be processed as fast as a small one. It is slower if admission control rejects
 so much that the coordinator is idle while the client waits to retry.

@@ -105,7 +105,7 @@ class RefundShop(PaymentServices):
         """Continue a return; return its state."""
         await self.changes.locally(returns.change, return_id, step, **values)
         await self.run_jobs()
-        # The relay repeats this until the gateway has answered.
+        # The relay retries this until the gateway has answered.
         while not await self.changes.refund_return(return_id):
             await self.run_jobs()
         return self.state(return_id)

@@ -42,7 +42,7 @@ def shop(
 
 
 async def publish_again(kafka: KafkaServer, topic: str, user_id: int) -> Event:
-    """Wait for a buyer's event, and repeat it as a relay does after a crash."""
+    """Wait for a buyer's event, and resend it as a relay does after a crash."""
     subscription = KafkaSubscription(kafka.settings, topic, f"test-{topic}")
     async with asyncio.timeout(WAIT_S_MAX), contextlib.aclosing(aiter(subscription)) as deliveries:
         message = Message(topic, Event(0, 0, 0, 0))

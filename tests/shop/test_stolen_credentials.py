@@ -168,7 +168,7 @@ def branch_attacks(channel: grpc.Channel, thief: str, actions: list[str]) -> Ite
 
 
 def xid_attacks(channel: grpc.Channel, thief: str, victim: Victim) -> Iterator[Attack]:
-    """Take the future xids of others, and read, repeat and decide the victim's transaction."""
+    """Take the future xids of others, and read, resend and decide the victim's transaction."""
     stub, xid = initiator_pb2_grpc.TransactionServiceStub(channel), victim.order.xid
     for flow in {*OWNERS, *(each.name for each in Flow.__subclasses__())}:
         if OWNERS.get(flow, "order") != thief:

@@ -119,7 +119,7 @@ def test_warehouse_does_not_deadlock_when_known_and_new_parcels_share_their_stoc
             new = known | {"shipment_id": number + 1, "warehouse_id": new_in}
             deliver(warehouse, "lock", {"parcels": [known]})
             with warehouse.engine.begin() as connection:
-                # Without the fence, which could repeat the call after a deadlock.
+                # Without the fence, which could retry the call after a deadlock.
                 request = payload.decode(payload.encode({"parcels": [known, new]}), ParcelsRequest)
                 call: Any = SimpleNamespace(request=request, xid="dispatch-1", branch_id="deduct")
                 actions.deduct([call], connection)
@@ -158,7 +158,7 @@ def test_warehouse_handles_concurrent_messages_of_the_same_parcels(
     warehouse = harness_of(harnesses.WAREHOUSE)
 
     def send(number: int) -> None:
-        """Deliver one of three messages of an order; repeat it after an error, as a coordinator."""
+        """Deliver one of three messages of an order; retry it after an error, as a coordinator."""
         order_id, verb = 100 + number // 3, ("lock", "unlock", "lock")[number % 3]
         parcels = [each | {"order_id": order_id} for each in PARCELS["parcels"]]
         for place, parcel in enumerate(parcels):

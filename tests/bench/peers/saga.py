@@ -11,7 +11,7 @@ SAGA_SQL = {
         "cancel": "UPDATE account SET free = free - :n WHERE id = :id",
     },
 }
-# DBOS and Restate can repeat a step, so each step records its key in the same local transaction.
+# DBOS and Restate can retry a step, so each step records its key in the same local transaction.
 KEY_TABLE = "CREATE TABLE applied_step (key text PRIMARY KEY)"
 RECORD_KEY = "INSERT INTO applied_step VALUES (%s) ON CONFLICT DO NOTHING"
 # For each bank in each process, as many as a participant of trypact has.

@@ -14,7 +14,7 @@ median and the range of {turns} turns.
 _NOTES = """\
 * **Durability:** every system syncs its log to the disk. trypact and DBOS write it to the
   banks' server. Restate is one node with its own store. DBOS and Restate also record each step;
-  trypact records the start and the end of a saga, and repeats its steps after a crash.
+  trypact records the start and the end of a saga, and retries its steps after a crash.
 * **Steps:** trypact's statements share their commits. Its plain handlers commit each step, as the
   steps of DBOS and Restate do.
 * **Settings:** DBOS runs in one process for each core, which also contains the clients, with a

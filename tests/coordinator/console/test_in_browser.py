@@ -440,7 +440,7 @@ async def refuse_confirms(harness: Harness, name: str, error: str, count: int) -
 async def test_incident_of_10000_transactions_with_two_causes_is_repaired_from_the_overview(
     chromium: Browser,
 ) -> None:
-    # The participant sends no heartbeats, and only the operator may repeat its calls.
+    # The participant sends no heartbeats, and only the operator may retry its calls.
     settings = RuntimeSettings(heartbeat_timeout_ms=900_000)
     policy = Policy(stuck_retry_interval_ms=900_000)
     async with run_harness(policy=policy, settings=settings) as harness, console_of(harness) as url:

@@ -34,7 +34,7 @@ def stored_and_loaded(tx: Transaction) -> Transaction:
 
 def test_oldest_receipt_is_kept_at_the_limit() -> None:
     scenario = with_receipts(RECEIPTS_MAX)
-    # A repeated EndCall takes no further place.
+    # A duplicate EndCall takes no further place.
     scenario.apply(ended("call", "run1"))
 
     assert scenario.apply(commit("run0", "call")).tx.decision is Decision.CONFIRM

@@ -243,7 +243,7 @@ def test_fingerprint_covers_metadata():
 
 
 def test_fingerprint_stays_the_same_across_releases():
-    """Otherwise a request that is repeated after an upgrade would be an XidConflict."""
+    """Otherwise a request that is retried after an upgrade would be an XidConflict."""
     assert fingerprint("n", 1, [STOCK]).hex() == "a07153f66ff5b5125e7490dc210b5d22"
 
 

@@ -202,7 +202,7 @@ async def test_late_coordinator_detects_a_loss_despite_later_writes(
     early, late = pair
     new = created("new")
     if lost == "durable batch":
-        # The restart of MariaDB has closed the connection, and a heartbeat is not repeated.
+        # The restart of MariaDB has closed the connection, and a heartbeat is not retried.
         with suppress(JournalUnavailable):
             await late.cluster.renew()
         await late.cluster.renew()

@@ -90,7 +90,7 @@ async def open_error(url: str, error: type[Exception]) -> str:
 async def test_repeated_batch_waits_for_pending_commit(
     journal: PostgresJournal, postgres_url: str, database: Database, proxy: Proxy
 ) -> None:
-    """Both lock the lease, so the lost batch cannot be committed after the repeated one."""
+    """Both lock the lease, so the lost batch cannot be committed after its retry."""
     async with await AsyncConnection.connect(postgres_url) as other:
         await other.execute("SELECT 1 FROM coordinators FOR UPDATE")
         proxy.next_cut = Cut.REPLY

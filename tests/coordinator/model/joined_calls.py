@@ -7,7 +7,7 @@ branches are exactly the work of the order, each once. The environment:
   called service. Each run takes any variant of its block, so that the ids of its calls can shift;
 * time: the steps of all runs interleave in any order. This includes a request that arrives late or
   never, and a run that crashes, because such a run takes no further step;
-* network: a call is delivered twice, or a reply of the coordinator is lost and the run repeats
+* network: a call is delivered twice, or a reply of the coordinator is lost and the run retries
   its request;
 * gateways and error handlers: a caller gets a success or an error at any moment, whatever the
   service has done by then or does afterwards. The service's own response is lost;

@@ -255,7 +255,7 @@ class OwnershipModel:
         if cluster.standby != cluster.journal:
             yield "the standby receives all writes", cluster._replace(standby=cluster.journal)
         if self._is_loss_detectable(cluster):
-            # Open connections are lost, and their batches are repeated.
+            # Open connections are lost, and their batches are retried.
             coordinators = tuple(
                 each._replace(
                     checked=False,

@@ -140,7 +140,7 @@ def relative_or_past(at: int) -> int:
 def normalized_branch(branch: Branch) -> Branch:
     return replace(
         branch,
-        # The refusal of a repeated Try is followed by a Cancel.
+        # The refusal of a retried Try is followed by a Cancel.
         attempt=min(branch.attempt, 2 if branch.state is BranchState.TRYING else 1),
         failures=0,
         due_at=relative(branch.due_at),

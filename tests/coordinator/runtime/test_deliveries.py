@@ -33,7 +33,7 @@ async def shop() -> AsyncIterator[ScriptedCoordinator]:
 async def test_repeated_deliveries_are_accepted_without_live_participant(
     shop: ScriptedCoordinator,
 ) -> None:
-    """The initiator repeats requests after the participant was deregistered."""
+    """The initiator retries requests after the participant was deregistered."""
     paid = BranchSpec("paid", Kind.MESSAGE, "", topic="order.paid", on=DeliverOn.ANY)
     points = Instance("points", "1", "points:1", (("add", (Kind.MESSAGE,)),), 0)
     subscribed = replace(points, topics=(("order.paid", "add"),))

@@ -72,7 +72,7 @@ def print_trace(simulation: Simulation) -> None:
 
 
 def command_of(seed: int) -> str:
-    """Return the command that repeats a run."""
+    """Return the command that reproduces a run."""
     commit = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False
     ).stdout.strip()

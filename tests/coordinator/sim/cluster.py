@@ -287,7 +287,7 @@ class ClientConnection:
                     await self._run.link(self._process, holder).passed()
                     return await send(holder)
         except (TimeoutError, HeldElsewhere, NotReady) as error:
-            # The client repeats the request, possibly at another coordinator.
+            # The client retries the request, possibly at another coordinator.
             raise CoordinatorCrashed from error
 
 

@@ -1,7 +1,7 @@
 """Orders whose initiator calls services that call further services, with invariants I13 and I14.
 
 The coordinator, its journal and the participants have the faults of other simulations. In addition
-runs stop halfway and are repeated with other calls, calls arrive twice or late, responses are lost,
+runs stop halfway and are retried with other calls, calls arrive twice or late, responses are lost,
 circuit breakers skip calls, and gateways and error handlers respond with a success. The checks
 never read a receipt.
 """
@@ -62,12 +62,12 @@ from tests.coordinator.sim.workload import Job
 
 ResultT = TypeVar("ResultT")
 
-# The longest delay of a late call, and the longest pause before a repeated run.
+# The longest delay of a late call, and the longest pause before an order is retried.
 _LATE_US = 300_000
 _REQUEST_ATTEMPTS = 30
 _PRUNING_ROUNDS = 30
 
-# All runs of these orders make the same calls, so a repeated run must get the Confirm too.
+# All runs of these orders make the same calls, so a later run must get the Confirm too.
 _STEADY_ORDERS = (
     service("order", (Reserve("goods"), Call(BANK))),
     service("order", (Call(STOCK), Call(service("checkout", (Call(PRICES), Call(BANK)))))),
@@ -108,7 +108,7 @@ class RunStopped(Exception):
 
 
 class JoinedCalls(Simulation):
-    """Each job is an order that its customer repeats. In the end, closed orders are repeated."""
+    """Each job is an order that its customer retries. In the end, closed orders run again."""
 
     option = " --joined-calls"
 
@@ -144,7 +144,7 @@ class JoinedCalls(Simulation):
     # ------------------------------------------------------------ the initiator
 
     async def _client(self, job: Job) -> None:
-        """Run an order, and repeat it whatever the result, as after a lost response."""
+        """Run an order, and retry it whatever the result, as after a lost response."""
         await asyncio.sleep(job.starts_us / 1e6)
         for _ in range(1 + job.retries):
             await self._run_order(job)
@@ -314,7 +314,7 @@ class JoinedCalls(Simulation):
     async def _request(
         self, run: Run, request: Callable[[Initiators], Coroutine[Any, Any, ResultT]]
     ) -> ResultT:
-        """Send a request to a coordinator, and repeat it until it has a reply. Raises RunFailed."""
+        """Send a request to a coordinator, and retry it until it has a reply. Raises RunFailed."""
         for _ in range(_REQUEST_ATTEMPTS):
             try:
                 process = self.process()

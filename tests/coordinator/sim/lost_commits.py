@@ -30,7 +30,7 @@ class LostCommitsOracle(Oracle):
     # is lost without a trace, the second one decides.
     disputed: frozenset[str] = frozenset()
 
-    # Those without any record after the failover. A repeated request begins them anew, and its
+    # Those without any record after the failover. A retried request begins them anew, and its
     # deadline can cancel them after a Confirm. They must then become stuck.
     forgotten: frozenset[str] = frozenset()
     # Those of them whose Cancel a fence has refused.
@@ -124,7 +124,7 @@ class LostCommits(ClusterSimulation):
         try:
             await super()._interact(job)
         except TryUnsettled:
-            # A doubt has begun while the request was queued, so the client repeats it.
+            # A doubt has begun while the request was queued, so the client retries it.
             raise CoordinatorCrashed from None
 
     def _is_stuck_on_poisoned_site(self, xid: str) -> bool:

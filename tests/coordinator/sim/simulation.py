@@ -1,8 +1,8 @@
 """One simulated run: the real coordinator with random clients, participants and faults.
 
 A run has two phases. In the first one, clients and operators work while processes crash, the
-network loses and repeats requests, the journal fails and clocks jump. In the second one there are
-no faults, and every transaction must close. The oracle checks the invariants throughout.
+network loses and duplicates requests, the journal fails and clocks jump. In the second one there
+are no faults, and every transaction must close. The oracle checks the invariants throughout.
 """
 
 import asyncio
@@ -331,7 +331,7 @@ class Simulation:
         try:
             self.oracle.on_end_of_run(await process.call(call), job.branches + job.deliveries)
         except TryUnsettled:
-            # A crash lost the result of a Try, so the client repeats its requests.
+            # A crash lost the result of a Try, so the client retries its requests.
             raise CoordinatorCrashed from None
 
     async def _settle_unknown(self, job: Job) -> None:
@@ -414,7 +414,7 @@ class Simulation:
         return self.jobs[clients.index(client)]
 
     async def _follow_advice(self) -> None:
-        """Resume the paused transactions, and repeat the skips that only a fence has recorded."""
+        """Resume the paused transactions, and redo the skips that only a fence has recorded."""
         for tx in self.rows():
             commands: list[OperatorCommand] = [
                 SkipCommand("ops", "repeated", branch.spec.id)
@@ -504,7 +504,7 @@ def _drop(logger: object, name: str, event: object) -> Any:
 
 
 def run_seed(seed: int, kind: type[Simulation] = Simulation) -> Simulation:
-    """Run one seed. Raises OracleFailed with the command that repeats the run."""
+    """Run one seed. Raises OracleFailed with the command that reproduces the run."""
     simulation = kind(seed)
     try:
         simulation.run()

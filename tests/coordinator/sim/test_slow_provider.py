@@ -20,7 +20,7 @@ STALL_S = 20
 
 
 class Provider:
-    """Has unlimited capacity. A slow call needs the usual time when it is repeated."""
+    """Has unlimited capacity. A slow call needs the usual time when it is retried."""
 
     def __init__(self, mean_s: float, slow_share: float) -> None:
         self._mean_s, self._slow_share = mean_s, slow_share

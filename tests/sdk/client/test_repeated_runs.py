@@ -528,7 +528,7 @@ async def test_commit_confirms_no_branch_of_a_service_that_stopped_in_its_block(
             call = await tx.outgoing("transfer")
             async with stopped(client, call.headers) as joined:
                 await joined.try_("bank.freeze", {"amount": 30})
-            # The repeated call finds the service's own record of the request, and does not join.
+            # The duplicate call finds the service's own record of the request, and does not join.
             call.set_status(200)
 
     assert (await client.wait(XID)).cancelled

@@ -151,7 +151,7 @@ PLACES = (in_handler, in_batch_handler, in_completer, in_consumer)
         for store, failure in [
             ("sqlite", "exception"),
             ("aiosqlite", "exception"),
-            # After a conflict, the fence itself repeats a handler or a completer.
+            # After a conflict, the fence itself retries a handler or a completer.
             ("postgresql", "conflict"),
             ("asyncpg", "conflict"),
         ]

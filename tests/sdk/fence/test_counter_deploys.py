@@ -130,7 +130,7 @@ def test_batch_finishes_the_branches_of_a_file_and_of_python(
         ends = []
         for beginning, end in itertools.product(instances, ("confirm", "cancel")):
             tried = new_try(MOVE, Move(1, 10))
-            # A repeated Try must keep the first record.
+            # A duplicate Try must keep the first record.
             assert beginning.answers(tried) + finishing.answers(tried) == [Ok()] * 2
             ends.append(then(end, tried))
         assert finishing.answers(*ends) == [Ok()] * 4

@@ -93,7 +93,7 @@ def test_frozen_consumer_loses_its_locks_at_the_deadline(
 
     assert not asyncio.run(consumer.handle(delivery))
     assert "deadline of 0.2 s" in caplog.text
-    # As an outage, the message would be repeated before all others.
+    # As an outage, the message would be retried before all others.
     assert "(order.paid) failed" in caplog.text
     assert shop.stock == (10, 0, 0)
 

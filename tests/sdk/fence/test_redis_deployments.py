@@ -59,7 +59,7 @@ async def deliver(publisher: RedisPublisher, message: Message) -> None:
 
 
 class Load:
-    """Workers that repeat each Try and each message until it succeeds, and a consumer."""
+    """Workers that retry each Try and each message until it succeeds, and a consumer."""
 
     def __init__(self, client: Any, async_client: Any, replicas: int) -> None:
         self._client, self._async_client = client, async_client

@@ -306,7 +306,7 @@ def declare_bank(inventory: Inventory, bank: str, form: Any) -> None:
 
 
 def random_groups(draw: random.Random, count: int) -> list[list[tuple[str, int, Any, str]]]:
-    """Return groups with first, repeated, late and invalid calls, as arguments of `call`."""
+    """Return groups with first, duplicate, late and invalid calls, as arguments of `call`."""
 
     def line() -> dict[str, Any]:
         amount = draw.choice(["1", "2.50", "7.25", "12", "40", "1", "3", "0.005", "x"])

@@ -286,7 +286,7 @@ def test_socket_timeout_of_mongodb_ends_the_wait(mongodb_server: ReplicaSet) -> 
                 return False
 
             wait_until(succeeds)
-            # The driver repeats a commit once, on another connection.
+            # The driver retries a commit once, on another connection.
             succeeds(proxy.proxy.abandon_connections)
             wait_until(succeeds)
             proxy.close_connections()

@@ -48,7 +48,7 @@ OPERATIONS, BRANCHES = ("try", "confirm", "cancel"), ("debit", "credit")
 TABLES = (
     "CREATE TABLE account (id int PRIMARY KEY, free bigint, held bigint)",
     "INSERT INTO account VALUES " + ", ".join(f"({n}, {MONEY}, 0)" for n in range(ACCOUNTS)),
-    # Without a key, so that a repeated effect stays visible.
+    # Without a key, so that a duplicate effect stays visible.
     "CREATE TABLE entry (xid text, branch text, operation text, calls int)",
 )
 # With these options, the proxy can read each COMMIT.
@@ -110,7 +110,7 @@ class Instance:
         before = self.proxy.cuts
         self.proxy.next_cut = cut
         await until(lambda: self.proxy.cuts > before, seconds_max=TIMEOUT_S)
-        # Without its COMMIT, the server keeps the locks while the calls are repeated.
+        # Without its COMMIT, the server keeps the locks while the calls are retried.
         await last_for(0.5)
         self.proxy.close_connections()
 

@@ -66,7 +66,7 @@ def check_nowait_of_slow_handler(stock: StockAction) -> None:
 def check_lock_timeout(stock: StockAction) -> None:
     with locked_row(stock.database_url, stock.add_item()) as statement:
         _, send_nowait = new_try(stock, f"{statement} NOWAIT")
-        # Under load, a failure can take as long as a wait, and the call is then repeated.
+        # Under load, a failure can take as long as a wait, and the call is then retried.
         assert wait_until(lambda: send_nowait().get("refused")) == "OUT_OF_STOCK", stock.route
         sku, send = new_try(stock, statement)
         assert send(timeout_ms=1000) == LOCKED, stock.route

@@ -174,7 +174,7 @@ class Instance:
 
 
 class Buyers:
-    """Threads that place orders, and repeat each request until its response has a decision.
+    """Threads that place orders, and retry each request until its response has a decision.
 
     Each fifth order is that of a user without an account, which the last service refuses.
     """

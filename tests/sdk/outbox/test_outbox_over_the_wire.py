@@ -139,7 +139,7 @@ async def test_relay_starts_transactions_that_were_committed_with_business_rows(
         await client.decision("cancelled", cancel_if_unknown=True)
         relay = Relay(engine, outbox, BranchPublisher(client))
         assert await relay.publish_batch() == [Delivered()] * 3
-        # A repeated message returns the same transaction, even after its end.
+        # A duplicate message returns the same transaction, even after its end.
         outcomes = {xid: await client.wait(xid) for xid in ("small", "large", "cancelled")}
         assert await BranchPublisher(client).publish([order("large", 11)]) == [Delivered()]
         assert isinstance((await BranchPublisher(client).publish([order("large", 12)]))[0], Failed)

@@ -1,4 +1,4 @@
-"""A handler that runs again on a restored database repeats its message ids, or commits nothing."""
+"""A handler that runs again on a restored database reuses its message ids, or commits nothing."""
 
 import asyncio
 import sqlite3

@@ -120,7 +120,7 @@ async def test_call_stream_answers_each_call_and_runs_it_once(
     payloads = {f"x{number}": rng.choice(kinds) for number in range(BRANCHES)}
 
     async def call_until_answered(stub: Any, operation: str, xids: list[str]) -> dict[str, Any]:
-        """Send each call twice in one stream, and repeat until all have an answer."""
+        """Send each call twice in one stream, and retry until all have an answer."""
         answers: dict[str, Any] = {}
         for _ in range(5):
             open_ = [xid for xid in xids if xid not in answers] * 2

@@ -389,7 +389,7 @@ async def test_scheduler_close_cancels_accumulation(
     assert [timer.cancelled() for timer in timers] == [True]
 
 
-# ---------------------------------------------------------------- repeated and expired calls
+# --------------------------------------------------------------- duplicate and expired calls
 
 
 @pytest.mark.parametrize("xid", ["hold", "single hold"])

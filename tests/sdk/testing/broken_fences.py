@@ -519,7 +519,7 @@ class RacesTryWithCancel(ReadsWithoutLock):
 
 
 class RacesCancelWithCancel(ReadsWithoutLock):
-    """The same, for a Cancel that is repeated while the first one runs."""
+    """The same, for a Cancel that is retried while the first one runs."""
 
     failing_case = "concurrent-cancels"
     racing = (CANCEL,)

@@ -83,7 +83,7 @@ class Purchase:
 
 
 async def submit(purchase: Purchase) -> order_pb2.Order:
-    """Submit the order; repeat the request while its outcome is unknown."""
+    """Submit the order; retry the request while its outcome is unknown."""
     while True:
         try:
             answer = await purchase.orders.SubmitOrder(purchase.request, timeout=TIMEOUT_S)

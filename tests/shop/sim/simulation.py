@@ -53,7 +53,7 @@ class StandaloneFaultInjector(FaultInjector, StandaloneEnvironment):
 
 
 class ShopFailed(AssertionError):
-    """A run has violated an invariant. The message has the command that repeats it."""
+    """A run has violated an invariant. The message has the command that reproduces it."""
 
 
 class Simulation:

@@ -1,4 +1,4 @@
-"""Repeated submissions of a checkout token, on virtual time and with a real Redis server."""
+"""Duplicate submissions of a checkout token, on virtual time and with a real Redis server."""
 
 import asyncio
 import random

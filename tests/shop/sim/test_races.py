@@ -267,7 +267,7 @@ async def pay_without_callback(market: Market) -> tuple[Purchase, str]:
 
 
 async def call_back(market: Market, page: str) -> str:
-    """Send one callback, which the gateway does not repeat; return the shop's answer."""
+    """Send one callback, which the gateway does not retry; return the shop's answer."""
     return (await market.sandbox.http.post(f"{page}/callback")).text
 
 

@@ -63,7 +63,7 @@ class Coordinator:
             proxy.target = port
 
     async def start(self) -> None:
-        """Start the coordinator, and repeat that while the database is not available."""
+        """Start the coordinator, and retry while the database is not available."""
         deadline = time.monotonic() + _START_SECONDS_MAX
         ports = [proxy.port for proxy in self.proxies]
         journal = self._database.url_with(ports[self.node :] + ports[: self.node])

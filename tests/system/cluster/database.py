@@ -178,7 +178,7 @@ DATABASES: dict[str, Callable[[], Database]] = {
 
 
 def wait_for_no_rows(journal: str, query: str, seconds_max: float) -> float:
-    """Repeat a query until it returns no rows; return the seconds. Raises AssertionError."""
+    """Poll a query until it returns no rows; return the seconds. Raises AssertionError."""
     started, rest = time.monotonic(), threading.Event()
     with connect(journal) as connection:
         while True:

@@ -25,7 +25,7 @@ class Load(ABC):
         self.buyers = buyers
         # The duration of each answered order, in seconds.
         self.seconds: list[float] = []
-        # Errors that a buyer has received. It repeats the order.
+        # Errors that a buyer has received. It retries the order.
         self.errors: Counter[str] = Counter()
         # The number of answered orders of each buyer.
         self._answered: Counter[int] = Counter()

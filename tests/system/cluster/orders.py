@@ -85,7 +85,7 @@ class Orders(Load):
         self._answers.append(Answer(xid, amount, is_confirmed))
 
     async def _execute(self, client: trypact.Client, xid: str, amount: int) -> bool:
-        """Repeat an order until its outcome is known."""
+        """Retry an order until its outcome is known."""
         branches = [
             trypact.tcc("account.take", {"amount": 1}),
             trypact.saga("stock.ship", {"amount": amount}, after=["take"]),

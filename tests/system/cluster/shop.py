@@ -109,7 +109,7 @@ class ShopOrders(Load):
             try:
                 answer = await loop.run_in_executor(self._threads, place, self._services, request)
             except DemoFailed:
-                # A frozen database outlasts the time for which the demo repeats an order.
+                # A frozen database outlasts the time for which the demo retries an order.
                 self.errors["no answer within a minute"] += 1
             else:
                 self._answers.add(request, answer)

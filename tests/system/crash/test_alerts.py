@@ -1,4 +1,4 @@
-"""A coordinator is killed (SIGKILL) after it has notified a webhook; the next one does not repeat
+"""A coordinator is killed (SIGKILL) after it has notified a webhook; the next one does not resend
 the notification."""
 
 import asyncio

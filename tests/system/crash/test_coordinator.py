@@ -151,7 +151,7 @@ async def test_100_transactions_in_flight_settle_after_a_coordinator_crash(
     # Every fourth order exceeds the balance.
     amounts = [TOTAL + 1 if number % 4 == 3 else 2 for number in range(100)]
     # The call timeout keeps its default, because after a crash a Cancel can wait for the timeout
-    # of a Try that may still run. A call that times out is only repeated.
+    # of a Try that may still run. A call that times out is only retried.
     crashing = await coordinators.start(f"{Failpoint.AFTER_DECISION.value}:20")
     serving = participant_of(account).serve(coordinator=coordinators.address, instance="account-1")
     async with serving, trypact.Client(coordinators.address, request_timeout=LONG_S) as client:

@@ -96,7 +96,7 @@ def _adapt(manifest: str, name: str, database_host: str) -> str:
 
 @dataclass
 class Order:
-    """A confirmed order. `failures` has the responses after which its buyer repeated a request."""
+    """A confirmed order. `failures` has the responses after which its buyer retried a request."""
 
     key: str
     started_at: float
@@ -105,7 +105,7 @@ class Order:
 
 
 class Buyers:
-    """Each buyer places one order after another, and repeats each request until it succeeds."""
+    """Each buyer places one order after another, and retries each request until it succeeds."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

@@ -62,7 +62,7 @@ def save_programs(sandbox: Sandbox, url: str) -> None:
 
 
 async def confirmed_of(address: str, transfers: list[tuple[str, ...]]) -> list[tuple[str, ...]]:
-    """Repeat each transfer with its xid until it is settled; return those that are confirmed."""
+    """Retry each transfer with its xid until it is settled; return those that are confirmed."""
 
     async def is_confirmed(client: Client, xid: str, payer: str, payee: str, n: str) -> bool:
         debit = tcc("bank.debit", {"id": int(payer), "n": int(n)})

@@ -82,7 +82,7 @@ def fence_refusals() -> dict[str, set[str]]:
         renamed = call._replace(action="inventory.release")
         outcomes.append(resolve(Claim(renamed, other), now_us=0))
         for answer in [outcome.result for outcome in outcomes if outcome]:
-            # A repeated refusal has the reason of the handler, which has no code.
+            # A duplicate refusal has the reason of the handler, which has no code.
             if isinstance(answer, Refused) and answer.reason:
                 reason, _, message = answer.reason.partition(": ")
                 messages.setdefault(reason, set()).add(message)

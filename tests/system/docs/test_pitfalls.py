@@ -162,7 +162,7 @@ def debit_twice(engine: Engine, debit: Callable[[Call[Payment], Session], None])
         wait_until(lambda: second.done() or bool(read(engine, blocked)))
         may_commit.set()
     if isinstance(second.exception(), trypact.RetryLater):
-        # The coordinator would repeat the call.
+        # The coordinator would retry the call.
         return [first.result(), send("order-2")]
     return [first.result(), second.result()]
 

@@ -605,7 +605,7 @@ def check_spring(system: System, service: Initiator) -> None:
     for xid, call_id in ("", "call"), ("order", ""):
         malformed = {"trypact-xid": xid, "trypact-call": call_id}
         assert "empty or missing" in service.post("/join", {"steps": [pay()]}, **malformed)
-    # Feign's Retryer repeats the call whose response is lost.
+    # Feign's Retryer resends the call whose response is lost.
     lossy = f"{gate.url}/lossy/{peer.join.removeprefix('http://')}"
     check(service, script(call(lossy, pay(), via="Feign")), [[5]], {"call/pay": "confirm"})
     for url in (service.join, f"{service.join}-async"):

@@ -244,7 +244,7 @@ def judge(system: System, order: Order) -> None:
 def play_round(
     system: System, customers: Customers, orders: list[Order], victims: Sequence[Initiator]
 ) -> None:
-    """Kill the victims while the first runs wait, and then repeat each order."""
+    """Kill the victims while the first runs wait, and then retry each order."""
     first_runs = [customers.start_first_run(order) for order in orders]
     for order, run in zip(orders, first_runs, strict=True):
         wait_until(lambda: f"/{order.key}" in system.gate.paused or run.response.done())  # noqa: B023

@@ -78,7 +78,7 @@ class Broker(Destination, Protocol):
 
 
 async def publish_until_delivered(destination: Destination, messages: Sequence[Message]) -> None:
-    """Publish like a relay: repeat until every message is delivered."""
+    """Publish like a relay: retry until every message is delivered."""
     async with asyncio.timeout(WAIT_S_MAX):
         while not all(isinstance(one, Delivered) for one in await publish(destination, messages)):
             pass
