@@ -84,7 +84,7 @@ def reuse_run_id_of_caller(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def write_receipt_lazily(monkeypatch: pytest.MonkeyPatch) -> None:
     def ended(draft: Draft, event: ServiceCallEnded) -> None:
-        step._call_ended(draft, event)
+        step._service_call_ended(draft, event)
         draft._forced = False
 
     _replace_handler(monkeypatch, ended)
@@ -92,7 +92,7 @@ def write_receipt_lazily(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def keep_one_receipt_for_each_call(monkeypatch: pytest.MonkeyPatch) -> None:
     def ended(draft: Draft, event: ServiceCallEnded) -> None:
-        step._call_ended(draft, event)
+        step._service_call_ended(draft, event)
         latest = {receipt.call_id: receipt for receipt in draft.tx.receipts}
         draft.update(receipts=tuple(latest.values()))
 
@@ -102,7 +102,7 @@ def keep_one_receipt_for_each_call(monkeypatch: pytest.MonkeyPatch) -> None:
 def store_no_receipt_after_confirm(monkeypatch: pytest.MonkeyPatch) -> None:
     def ended(draft: Draft, event: ServiceCallEnded) -> None:
         receipts = draft.tx.receipts
-        step._call_ended(draft, event)
+        step._service_call_ended(draft, event)
         if draft.tx.decided:
             draft.update(receipts=receipts)
 

@@ -21,6 +21,7 @@ CLIENTS = (trypact.Client, trypact.SyncClient)
 DECIDING: dict[str, Callable[[Any], Any]] = {
     "execute": lambda client: client.execute("order", [tcc("bank.freeze")], xid=XID),
     "wait": lambda client: client.wait(XID),
+    "cancel": lambda client: client.cancel(XID),
 }
 OTHERS: dict[str, Callable[[Any], Any]] = {
     "cancel_delivery": lambda client: client.cancel_delivery(XID, "timer"),

@@ -98,7 +98,7 @@ class Shop:
         owner, name = {
             "cart": (self._orders, "read_cart"),
             "execute": (self._client, "execute"),
-            "store": (Execution, "_commit"),
+            "store": (Execution, "_commit_and_report"),
         }[before]
         step = getattr(owner, name)
         reached = asyncio.Event()
