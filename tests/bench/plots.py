@@ -1,18 +1,21 @@
 """Draws the plots of a run as reproducible SVG files."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import matplotlib as mpl
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
 from matplotlib.ticker import StrMethodFormatter
 
 from tests.bench.peers import by_hand
 from tests.bench.results import BenchmarkResults
 
 # From a colour-blind safe palette (Okabe and Ito, 2008).
-BLUE, SKY_BLUE, GREY = "#0072B2", "#56B4E9", "#999999"
+BLUE, SKY_BLUE, ORANGE, VERMILION, GREY = "#0072B2", "#56B4E9", "#E69F00", "#D55E00", "#999999"
 RC_PARAMS: Any = {
     "svg.hashsalt": "trypact",
     "svg.fonttype": "none",
@@ -25,6 +28,7 @@ RC_PARAMS: Any = {
     "figure.facecolor": "white",
     "savefig.facecolor": "white",
 }
+_FASTER_PEER_LINE: Any = {"color": "black", "linestyle": ":", "linewidth": 1}
 _THOUSANDS = StrMethodFormatter("{x:,.0f}")
 
 
@@ -72,32 +76,64 @@ def dtm_and_seata(figure: Figure, results: BenchmarkResults) -> None:
     """Draw the rates that were measured by hand, which the page shows with the other peers."""
     if not results.sagas:
         return
-    figure.set_size_inches(8.5, 3.2)
+    figure.set_size_inches(8.5, 5.4)
     figure.suptitle(f"Transfers per second with trypact {by_hand.VERSION} (more is better)")
-    rates = {(one.load, one.system): one.rate for one in by_hand.measurements()}
-    systems = [system for load, system in rates if load == "TCC"]
-    loads = ["TCC", "hot row", "sold out", "saga", "TCC, 1 client"]
-    for load, axes in zip(loads, figure.subplots(1, len(loads), sharex=True), strict=True):
-        bars = axes.barh(
-            [system if system in by_hand.PEERS else f"trypact: {system}" for system in systems],
-            [rates.get((load, system), 0) for system in systems],
-            color=[_colour_of(system) for system in systems],
-            height=0.7,
-        )
-        labels = [str(rates.get((load, system), "not measured")) for system in systems]
-        axes.bar_label(bars, labels, padding=3)
-        name, _, clients = load.partition(", ")
-        axes.set_title(f"{name}\n{clients or '64 clients'}")
-        axes.invert_yaxis()
-        axes.set(xlim=(0, 1.35 * max(rates.values())), xticks=[])
-        axes.spines["bottom"].set_visible(False)
-        axes.tick_params(left=False, labelleft=load == loads[0])
+    found = by_hand.measurements()
+    grid = figure.add_gridspec(2, 4, height_ratios=(10, 6))
+    for row, has_one_client in enumerate((False, True)):
+        shown = [one for one in found if ("1 client" in one.load) == has_one_client]
+        for column, load in enumerate(dict.fromkeys(one.load for one in shown)):
+            axes = figure.add_subplot(grid[row, column])
+            _draw_load(axes, load, shown)
+            axes.tick_params(left=False, labelleft=column == 0)
+    legend = figure.add_subplot(grid[1, 2:])
+    legend.set_axis_off()
+    handles = [
+        Line2D([], [], label="faster peer", **_FASTER_PEER_LINE),
+        Patch(color=BLUE, label="trypact is ahead of it"),
+        Patch(color=SKY_BLUE, label="level, or no clear result"),
+        Patch(color=ORANGE, label="behind it in most rounds"),
+        Patch(color=VERMILION, label="behind it in every round"),
+        Patch(color=GREY, label="peers (* participants written by us)"),
+    ]
+    legend.legend(handles=handles, loc="center")
 
 
-def _colour_of(system: str) -> str:
-    if system in by_hand.PEERS:
+def _draw_load(axes: Axes, load: str, shown: Sequence[by_hand.Measurement]) -> None:
+    """Draw one load, with the systems and the scale of all measurements in its row of panels."""
+    systems = list(dict.fromkeys(one.system for one in shown))
+    found = {one.system: one for one in shown if one.load == load}
+    cells = [found.get(system) for system in systems]
+    bars = axes.barh(
+        [_label_of(system) for system in systems],
+        [one.rate if one else 0 for one in cells],
+        color=[_colour_of(one) if one else GREY for one in cells],
+        height=0.7,
+    )
+    labels = [str(one.rate) if one else "not measured" for one in cells]
+    # The background keeps a label legible where the faster peer's line crosses it.
+    axes.bar_label(bars, labels, padding=3, bbox={"color": "white", "pad": 0})
+    faster_peer = max(found[peer].rate for peer in by_hand.NATIVE_PEERS if peer in found)
+    axes.axvline(faster_peer, **_FASTER_PEER_LINE)
+    axes.set_title(load if "1 client" in load else f"{load}, 64 clients")
+    axes.invert_yaxis()
+    axes.set(xlim=(0, 1.3 * max(one.rate for one in shown)), xticks=[])
+    axes.spines["bottom"].set_visible(False)
+
+
+def _label_of(system: str) -> str:
+    if system == by_hand.PYTHON_PEER:
+        return f"{system}*"
+    return system if system in by_hand.PEERS else f"trypact: {system}"
+
+
+def _colour_of(measurement: by_hand.Measurement) -> str:
+    if measurement.system in by_hand.PEERS:
         return GREY
-    return SKY_BLUE if "plain" in system else BLUE
+    ratio = measurement.of_faster_peer
+    if ratio.median < 1:
+        return ORANGE if ratio.is_inconclusive else VERMILION
+    return SKY_BLUE if ratio.is_inconclusive else BLUE
 
 
 def overload(figure: Figure, results: BenchmarkResults) -> None:

@@ -58,7 +58,7 @@ def tables(results: BenchmarkResults) -> Iterator[Table]:
     if results.baskets:
         yield _basket_table(results)
     if results.sagas:
-        yield dtm_and_seata()
+        yield dtm_and_seata(results.refusals)
         yield dbos_and_restate(results.sagas)
     if results.checkouts:
         yield checkout_tables.rates(results.checkouts)

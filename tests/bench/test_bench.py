@@ -506,8 +506,12 @@ def test_published_page_begins_with_the_forms_and_the_peers() -> None:
 
 
 def test_ratio_to_a_peer_is_in_parentheses_when_it_is_inconclusive() -> None:
-    # As TCC, the rounds of Go's plain handlers are 1.07, 0.87, 0.93 and 0.95 times the peer's.
-    assert "| Go, plain | (0.94) | 0.83 |" in by_hand.dtm_and_seata().notes
+    notes = by_hand.dtm_and_seata([]).notes
+
+    # As TCC, the rounds of Go's plain handlers are 1.11, 0.96, 1.24 and 1.02 times the peer's.
+    assert "| Go, plain | (1.07) | 0.82 |" in notes
+    # A single saga in Python has 1.19, 1.27 and 0.76 times the rate of DTM with Python.
+    assert "| Python, plain | 1.55 | 1.92 | 1.57 | 1.76 | 1.87 | (1.18) |" in notes
 
 
 def readme_performance() -> str:
@@ -523,12 +527,21 @@ def test_readme_has_the_measured_rates_of_its_checkout() -> None:
 
 def test_readme_summarizes_the_measured_comparison_with_the_peers() -> None:
     ours = [one for one in by_hand.measurements() if one.system not in by_hand.PEERS]
-    batched = [one for one in ours if "plain" not in one.system and "1 client" not in one.load]
-    as_tcc = [one.of_faster_peer for one in batched if one.load == "TCC"]
+    loaded = [one for one in ours if "1 client" not in one.load]
+    not_behind = [one for one in loaded if one.of_faster_peer.median > 1]
+    level = [(one.system, one.load) for one in not_behind if one.of_faster_peer.is_inconclusive]
+    ahead = [one for one in not_behind if not one.of_faster_peer.is_inconclusive]
+    plain = [one.of_python_peer for one in loaded if "plain" in one.system]
+    rounded_down = [int(10 * ratio.median) / 10 for ratio in plain if ratio]
+    published = results.load(PAGE.with_suffix(".json"))
+    text = " ".join(readme_performance().split())
 
-    assert [one for one in ours if one.of_faster_peer > 1] == batched
-    assert f"{min(as_tcc):.1f} to {max(as_tcc):.1f} times" in readme_performance()
-    assert f"**trypact {by_hand.VERSION}**" in readme_performance()
+    assert level == [("Go, plain", "TCC"), ("Spring, plain", "TCC")]
+    assert ahead == [one for one in loaded if "plain" not in one.system]
+    assert all(one.of_faster_peer.median < 1 for one in ours if one.load == "saga, 1 client")
+    assert f"{min(rounded_down)} to {max(rounded_down)} times the throughput of DTM" in text
+    assert f"handlers {by_hand.sold_out_gains(published.refusals)}." in text
+    assert f"**trypact {by_hand.VERSION}**" in text
 
 
 @pytest.mark.linux
