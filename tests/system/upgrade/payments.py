@@ -1,7 +1,7 @@
-"""Payments through five services, and the rows that they must leave.
+"""Payments through eight services, and the rows that they must leave.
 
-Three services are those of `services.py`. `bank` has batch handlers in Go, and `limits` calls the
-SQL routines at a fixed URL.
+Five services are those of `services.py`, and `limits` calls the SQL routines at a fixed URL. Two
+are in Go: `bank` has batch handlers, and `checkout` is like `orders`, but with a local pivot.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ import contextlib
 import json
 import sys
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -30,21 +30,29 @@ from tests.system.upgrade.last_release import environment_of
 from tests.system.upgrade.services import Payment
 
 # In the order of their Tries, so a refusal cancels the branches of the services before it.
-SERVICES = ("limits", "ledger", "bank", "wallet", "orders")
+_TRIED = ("limits", "ledger", "bank", "wallet")
+_ORDER_SERVICES = ("orders", "checkout")
+SERVICES = (*_TRIED, *_ORDER_SERVICES, "cards", "points")
+# The folder of each service in sdk/go/integration.
+GO_SERVICES = {"bank": "batchbank", "checkout": "checkout"}
 TOTAL = 1_000_000
 FROZEN_ACCOUNT = 0
 _BUYERS = 12
 _ACCOUNTS = range(_BUYERS + 1)
-# The changes of a payment for which the ledger, the bank and the wallet refuse it.
+# The changes of a payment for which the ledger, the bank, the wallet and the last step refuse it.
 _REFUSALS: dict[str, dict[str, Any]] = {
     "no_amount": {"cents": 0},
     "no_money": {"fee": TOTAL + 1},
     "no_funds": {"cents": TOTAL + 1},
+    "coupon_used": {"is_coupon_used": True},
 }
 _ENTRIES = "CREATE TABLE entries (payment VARCHAR(32), kind VARCHAR(8), cents INT, calls INT)"
 _TABLES = {
     "limits": [_ENTRIES],
     "ledger": [_ENTRIES],
+    "cards": [_ENTRIES],
+    "points": [_ENTRIES],
+    "checkout": ["CREATE TABLE orders (id SERIAL, xid VARCHAR(64), cents INT)"],
     "bank": [
         "CREATE TABLE entry (xid TEXT, branch TEXT, operation TEXT, calls INT)",
         "CREATE TABLE account (id INT PRIMARY KEY, free INT, held INT)",
@@ -104,6 +112,7 @@ class Answered:
     """A payment with the response of the order service.
 
     Attributes:
+        service: the service that has placed the order, or "" for the test's own client.
         order: the id of the stored order, or None if it has none.
         refusal: the reason of its cancellation, or "" if it is confirmed.
         is_reminded: whether its reminder is delivered after a Confirm.
@@ -111,21 +120,26 @@ class Answered:
 
     payment: Payment
     xid: str
+    service: str = ""
     order: int | None = None
     refusal: str = ""
     is_reminded: bool = True
 
     def operations(self, service: str) -> list[str]:
-        """Return the operations that must have had an effect at `limits`, `ledger` or `bank`."""
+        """Return the operations that must have had an effect at a service with entries."""
+        if service == "cards":
+            undone = ["cancel", "close"] if self.refusal else []
+            return ["open", "pending", *undone] if self.service == "cards" else []
         if self.refusal:
             refusing = {"no_amount": "ledger", "no_money": "bank", "no_funds": "wallet"}
-            was_tried = SERVICES.index(service) < SERVICES.index(refusing[self.refusal])
-            return ["try", "cancel"] if was_tried else []
+            end = _TRIED.index(refusing[self.refusal]) if self.refusal in refusing else None
+            return ["try", "cancel"] if service in _TRIED[:end] else []
         reminders = ["remind"] if self.is_reminded else []
         return {
             "limits": ["try"],
             "ledger": ["try", "confirm", "receipt", *reminders],
             "bank": ["try", "confirm"],
+            "points": ["event"],
         }[service]
 
 
@@ -149,9 +163,9 @@ class Payments(Load):
         self.limits_url = ""
         self.answered: list[Answered] = []
         self._processes: list[ServerProcess] = []
-        # The latest instance of each service, and the ports of the order services that get orders.
+        # The latest instance of each service, and the ports of its instances that get requests.
         self._instances: dict[str, ServerProcess] = {}
-        self._order_ports: list[int] = []
+        self._ports: dict[str, list[int]] = defaultdict(list)
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -170,8 +184,8 @@ class Payments(Load):
     async def start(self, service: str, tree: Path) -> None:
         """Start an instance with the library of a tree, and wait until it is registered."""
         port, database = free_port(), self.databases[service]
-        if service == "bank":
-            program = await asyncio.to_thread(self._build_bank, tree)
+        if service in GO_SERVICES:
+            program = await asyncio.to_thread(self._build, service, tree)
             variables = {"TRYPACT_URL": self._coordinators_url, "DATABASE_URL": database}
             process = ServerProcess([program], {**variables, "PORT": str(port)})
             ready = "is registered"
@@ -182,13 +196,12 @@ class Payments(Load):
         self._processes.append(process)
         self._instances[service] = process
         await asyncio.to_thread(process.wait_for, ready)
-        if service == "orders":
-            self._order_ports.append(port)
+        self._ports[service].append(port)
 
-    def _build_bank(self, tree: Path) -> Path:
+    def _build(self, service: str, tree: Path) -> Path:
         """Compile today's source, whose imports Go resolves in the module of the given tree."""
-        program = self._folder / f"bank-{len(self._processes)}"
-        source = builds.GO_LIBRARY / "integration/batchbank/main.go"
+        program = self._folder / f"{service}-{len(self._processes)}"
+        source = builds.GO_LIBRARY / "integration" / GO_SERVICES[service] / "main.go"
         module = tree / "sdk/go/integration"
         folders = builds.go(module, "list", "-deps", "-f", "{{.Dir}}", str(source))
         assert str(tree / "sdk/go") in folders.splitlines()
@@ -200,8 +213,8 @@ class Payments(Load):
         former = self._instances[service]
         await self.start(service, tree)
         await self.progress()
-        if service == "orders":
-            del self._order_ports[0]
+        del self._ports[service][0]
+        if service in _ORDER_SERVICES:
             await self.progress()
         assert await asyncio.to_thread(former.stop) == 0
         await self.progress()
@@ -216,31 +229,43 @@ class Payments(Load):
         await until(lambda: all(count(each) > before[each] for each in before), period_s=0.2)
 
     async def order(self, buyer: int, number: int) -> None:
-        """Pay once. While two order services run, the requests of one key go to both."""
+        """Pay once. While a service has two instances, the requests of one key go to both."""
         payment = Payment(f"pay-{buyer}-{number}", buyer, 1 + number % 100)
-        first, last = self._order_ports[0], self._order_ports[-1]
+        service = _ORDER_SERVICES[buyer > _BUYERS // 2]
+        first, last = self._ports[service][0], self._ports[service][-1]
         if number % 2:
             first, last = last, first
         if (buyer + number) % 3 == 0:
             # The key's next attempt follows a refusal at once.
             reason = list(_REFUSALS)[buyer % len(_REFUSALS)]
-            refused = await _send(replace(payment, **_REFUSALS[reason]), first)
+            refused = await _send(replace(payment, **_REFUSALS[reason]), service, first)
             assert refused.refusal == reason, refused
             # If a coordinator crashes before it responds, the client's retry finds the key
             # cancelled, and starts a second attempt.
             assert refused.xid in (payment.key, f"{payment.key}~2"), refused
             self.answered.extend(replace(refused, xid=xid) for xid in {payment.key, refused.xid})
         # A double click.
-        paid, duplicate = await asyncio.gather(_send(payment, last), _send(payment, first))
+        paid, duplicate = await asyncio.gather(
+            _send(payment, service, last), _send(payment, service, first)
+        )
         assert paid.order is not None, paid
         assert duplicate == paid
         self.answered.append(paid)
 
     async def pay(self, payment: Payment, *, is_reminded: bool = True) -> None:
         """Send a payment that must succeed."""
-        paid = await _send(payment, self._order_ports[-1])
+        paid = await _send(payment, "orders", self._ports["orders"][-1])
         assert paid.order is not None, paid
         self.answered.append(replace(paid, is_reminded=is_reminded))
+
+    async def call_cards(self, route: str, payment: Payment, **fields: str) -> Any:
+        """Send a request about an order that is paid later, and return the response."""
+        request = {"route": route, **fields, **asdict(payment)}
+        return await _request(request, "cards", self._ports["cards"][-1])
+
+    def is_pending(self, payment: Payment) -> bool:
+        query = "SELECT payment FROM entries WHERE kind = 'pending'"
+        return (payment.key,) in execute(self.databases["cards"], query)
 
     def has_all_receipts(self) -> bool:
         """Return whether the outbox has delivered a message for each confirmed payment."""
@@ -249,7 +274,7 @@ class Payments(Load):
         return all((each.payment.key,) in found for each in self.answered if not each.refusal)
 
     async def check(self) -> None:
-        for service in ("limits", "ledger"):
+        for service in ("limits", "ledger", "cards", "points"):
             entries = (
                 (each.payment.key, operation, each.payment.cents)
                 for each in self.answered
@@ -258,10 +283,13 @@ class Payments(Load):
             self._check_rows(service, "SELECT payment, kind, cents FROM entries", entries)
         moves = ((each.xid, one) for each in self.answered for one in each.operations("bank"))
         self._check_rows("bank", "SELECT xid, operation FROM entry", moves)
-        orders = (
-            (each.order, each.xid, each.payment.cents) for each in self.answered if each.order
-        )
-        self._check_rows("orders", "SELECT id, xid, cents FROM orders", orders)
+        for service in _ORDER_SERVICES:
+            orders = (
+                (each.order, each.xid, each.payment.cents)
+                for each in self.answered
+                if each.order and each.service == service
+            )
+            self._check_rows(service, "SELECT id, xid, cents FROM orders", orders)
 
         cents, fees = Counter[int](), Counter[int]()
         for payment in (each.payment for each in self.answered if not each.refusal):
@@ -278,10 +306,14 @@ class Payments(Load):
         assert found == expected, (service, found - expected, expected - found)
 
 
-async def _send(payment: Payment, port: int) -> Answered:
+async def _send(payment: Payment, service: str, port: int) -> Answered:
+    return Answered(payment, service=service, **await _request(asdict(payment), service, port))
+
+
+async def _request(request: Mapping[str, object], service: str, port: int) -> Any:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     with contextlib.closing(writer):
-        writer.write(f"{json.dumps(asdict(payment))}\n".encode())
+        writer.write(f"{json.dumps(request)}\n".encode())
         response = await reader.read()
-    assert response, f"the order service has failed for {payment}"
-    return Answered(payment, **json.loads(response))
+    assert response, f"{service} has failed for {request}"
+    return json.loads(response)

@@ -34,14 +34,14 @@ from tests.support.servers.sql import execute
 from tests.support.waiting import SECONDS_MAX, until
 from tests.system.upgrade.edits import JOURNAL, edit
 from tests.system.upgrade.last_release import environment_of
-from tests.system.upgrade.payments import FROZEN_ACCOUNT, SERVICES, Answered, Payments
-from tests.system.upgrade.services import Payment, fee_of
+from tests.system.upgrade.payments import FROZEN_ACCOUNT, GO_SERVICES, SERVICES, Answered, Payments
+from tests.system.upgrade.services import TOPIC, Payment, fee_of, page_of
 
 pytestmark = pytest.mark.processes
 
 COUNT_OPEN = "SELECT count(*) FROM transactions WHERE due_at IS NOT NULL"
 # The services that use a library. `limits` has only the SQL routines.
-DEPLOYED = ("ledger", "bank", "wallet", "orders")
+DEPLOYED = ("points", "ledger", "bank", "checkout", "wallet", "cards", "orders")
 
 
 def run_python(
@@ -185,7 +185,7 @@ class Installation:
         script = script.replace("\nCREATE PROCEDURE", "\nDO SLEEP(0.1) $$\nCREATE PROCEDURE")
         script = script.replace("\nCREATE OR", "\nSELECT pg_sleep(0.1);\nCREATE OR")
         options = ["--single-transaction", "--file=-"] if is_postgresql else []
-        for service in ("limits", "bank"):
+        for service in ("limits", *GO_SERVICES):
             await asyncio.to_thread(run_client, self.payments.databases[service], script, *options)
 
     async def upgrade(self) -> None:
@@ -223,6 +223,7 @@ class Installation:
                 await transaction.try_("wallet.debit", undecided)
                 yield
                 await transaction.try_("ledger.credit", undecided)
+                await transaction.message(topic=TOPIC, payload=undecided)
             assert await client.cancel_delivery(timer.key, "remind")
         payments.answered.append(Answered(undecided, undecided.key, is_reminded=False))
         assert await is_stuck(after)
@@ -230,6 +231,31 @@ class Installation:
         await self.command(after, f"tx retry {stuck.key} --reason unfrozen")
         held = f"SELECT held FROM accounts WHERE id = {FROZEN_ACCOUNT}"
         await until(lambda: execute(wallet, held) == [(0,)], period_s=0.2)
+
+    async def place_unpaid_order(self, key: str) -> Payment:
+        """Place an order without waiting for its page, and return when its payment is pending."""
+        payment = Payment(key, 3, 800)
+        response = await self.payments.call_cards("place", payment, wait_until="begun")
+        assert response == {"decision": "undecided"}
+        await until(lambda: self.payments.is_pending(payment), period_s=0.2)
+        return payment
+
+    async def check_page(self, payment: Payment) -> None:
+        """Require that a duplicate of an unpaid order gets its payment page."""
+        response = await self.payments.call_cards("place", payment, wait_until="pending")
+        assert response == {"decision": "undecided", "page": page_of(payment.key)}
+
+    async def pay_later(self, payment: Payment) -> None:
+        await self.payments.call_cards("webhook", payment)
+        duplicate = await self.payments.call_cards("place", payment)
+        assert duplicate == {"decision": "confirm", "page": page_of(payment.key)}
+        self.payments.answered.append(Answered(payment, payment.key, "cards"))
+
+    async def withdraw(self, payment: Payment) -> None:
+        assert await self.payments.call_cards("withdraw", payment) == {"decision": "cancel"}
+        duplicate = await self.payments.call_cards("place", payment, wait_until="pending")
+        assert duplicate == {"decision": "cancel", "reason": "withdrawn"}
+        self.payments.answered.append(Answered(payment, payment.key, "cards", refusal="withdrawn"))
 
 
 @pytest.fixture(params=["postgres", "mysql", "mariadb"])
@@ -260,11 +286,20 @@ async def test_upgrade_and_rollback_fail_no_payment(
         await installation.start(release)
         async with payments.sending():
             await payments.wait_for_batches()
+            paid, withdrawn, paid_last = [
+                await installation.place_unpaid_order(key)
+                for key in ("paid", "withdrawn", "paid-after-rollback")
+            ]
             async with installation.unfinished_payments(release, ROOT, "upgrade"):
                 await installation.upgrade()
+            for order in (paid, withdrawn, paid_last):
+                await installation.check_page(order)
+            await installation.pay_later(paid)
+            await installation.withdraw(withdrawn)
             await installation.command(ROOT, "reconcile")
             async with installation.unfinished_payments(ROOT, release, "rollback"):
                 await installation.roll_back(release)
+            await installation.pay_later(paid_last)
             await installation.command(release, "reconcile")
         for is_done in (
             payments.has_all_receipts,
