@@ -2,6 +2,7 @@
 
 import ast
 import importlib.metadata
+import re
 import subprocess
 import sys
 import zipfile
@@ -12,7 +13,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.support.repository import PACKAGES, ROOT, python
+from tests.support.repository import PACKAGES, ROOT, python, texts
 from tests.support.requirements import GROUPS, SHOP, TRYPACT, expanded, pins_of
 
 pytestmark = pytest.mark.reads_repository
@@ -123,3 +124,27 @@ def test_pinned_versions_satisfy_the_dependency_group(group: str) -> None:
     ]
 
     assert unsatisfied == [], "run `make requirements`"
+
+
+# The texts that precede the current version. Other mentions of a version are about that release.
+BEFORE_VERSION = (
+    r"\btrypact(?:-shop)?[:-]",
+    r"<artifactId>trypact</artifactId>\s*<version>",
+    r"<groupId>example</groupId>\s*<artifactId>.+\s*<version>",
+    r'"name": "trypact",\s*"version": "',
+    r"(?m:^Version )(?=\S+ is \[tested)",
+    r"(?m:^app\d:7000 +app\d:7000 +)",
+)
+
+
+def test_manifests_and_pages_name_the_current_version() -> None:
+    mention = re.compile(rf"(?:{'|'.join(BEFORE_VERSION)})(\d+\.\d+\.\d+)")
+    outdated = {
+        f"{source.path}:{len(source.text[: found.end()].splitlines())}"
+        for source in texts(".md", "pom.xml", ".yaml", "Dockerfile", "package-lock.json")
+        if not source.is_test and source.path != "CHANGELOG.md"
+        for found in mention.finditer(source.text)
+        if found[1] != TRYPACT["version"]
+    }
+
+    assert not outdated, "\n".join([f"write {TRYPACT['version']} in:", *sorted(outdated)])
