@@ -18,7 +18,7 @@ from tests.bench.transfer.system import System
 from tests.support.language_services import run_tool
 from tests.support.repository import ROOT
 from tests.support.waiting import block_for
-from tests.system.upgrade.last_release import environment_of, extract_release, last_release
+from tests.system.upgrade.last_release import environment_of, extract_release, last_version
 
 COUNTED_TRANSFERS = 60
 # Each of these follows a pause.
@@ -132,7 +132,7 @@ def _step(
         with temporary_folder() as folder:
             extract_release(Path(folder))
             found = list(compare(processes, Path(folder)))
-        results.last_release = last_release().version
+        results.last_release = last_version()
         if not found[0].is_count:
             found = [median_turn(found, "ratio")]
         results.comparisons += found

@@ -61,7 +61,6 @@ from tests.bench.transfer.loads import (
     baseline,
 )
 from tests.support.repository import ROOT
-from tests.system.upgrade.last_release import Release
 
 TINY = Plan(
     clients=(4,),
@@ -290,7 +289,7 @@ def test_libraries_measures_and_audits_every_load(
 def test_library_budgets_compare_the_turns_of_one_round(
     database: str, clients: int, expected: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libraries, "last_release", lambda: Release("1.0", ""))
+    monkeypatch.setattr(libraries, "last_version", lambda: "1.0")
     load = msgspec.structs.replace(USUAL, handler="go", database=database, clients=clients)
     rates = [(100, 150, 250, 200), (200, 300, 500, 400), (100, 300, 400, 400)]
     rounds = [[results.Transfer(load, rate, 2.0, 4.0, {}) for rate in each] for each in rates]

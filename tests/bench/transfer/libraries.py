@@ -28,7 +28,7 @@ from tests.bench.transfer.loads import (
     title,
 )
 from tests.bench.transfer.system import System
-from tests.system.upgrade.last_release import extract_release, last_release
+from tests.system.upgrade.last_release import extract_release, last_version
 
 # The warm-up of a JVM, as a multiple of that of other processes.
 _JVM_WARM_UP = 6
@@ -86,5 +86,5 @@ def compare(rounds: Sequence[Sequence[Transfer]]) -> BenchmarkResults:
     gain = median(batch_now.rate / plain_now.rate for _, plain_now, _, batch_now in rounds)
     return BenchmarkResults(
         libraries=[LibraryTransfer(plain.now, batch.now, gain)],
-        library_comparisons=[LibraryComparison(last_release().version, plain, batch)],
+        library_comparisons=[LibraryComparison(last_version(), plain, batch)],
     )

@@ -14,10 +14,8 @@ from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import BenchmarkResults, ComparedTransfer, Transfer, TransferLoad
 from tests.bench.transfer.loads import REFUSAL_BANKS, installed, title
 from tests.bench.transfer.system import System
-from tests.system.upgrade.last_release import Release, extract_release
+from tests.system.upgrade.last_release import RELEASE_0_7, extract_release
 
-# The last release that defers no Try, so it stays the baseline after later releases.
-BASELINE = Release("0.7.0", "5ee957c1ebf45fa32d66d4630e62da005ed1885a")
 _FORMS = ("", "sold_out")
 # For the compiler and the processes.
 _PREPARATION_SECONDS = 20.0
@@ -36,7 +34,7 @@ def _rounds(plan: Plan) -> int:
 def _run(plan: Plan, banks: TransferLoad, processes: Processes, results: BenchmarkResults) -> str:
     with contextlib.ExitStack() as stack:
         tree = Path(stack.enter_context(temporary_folder()))
-        extract_release(tree, release=BASELINE)
+        extract_release(tree, release=RELEASE_0_7)
         released = System(processes, stack, tree=tree, python_clients=True)
         current = System(processes, stack, python_clients=True)
         for load in (replace(banks, form=form) for form in _FORMS):

@@ -1,13 +1,12 @@
 """The examples of the last release, and the changes that they need for the working tree."""
 
 import shutil
-import subprocess
 from pathlib import Path
 
 import msgspec
 
-from tests.support.repository import ROOT
-from tests.system.upgrade.last_release import last_release
+from tests.support.repository import ROOT, files
+from tests.system.upgrade.last_release import last_version, released_files
 
 
 class Edit(msgspec.Struct, forbid_unknown_fields=True):
@@ -54,22 +53,16 @@ class Break(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _read_breaks() -> dict[str, Break]:
-    """Return the breaks by example. A release that has just been recorded has none."""
-    file = Path(__file__).with_name("breaks") / f"{last_release().version}.toml"
+    """Return the breaks by example. Right after a release, there are none."""
+    file = Path(__file__).with_name("breaks") / f"{last_version()}.toml"
     return msgspec.toml.decode(file.read_text(), type=dict[str, Break]) if file.exists() else {}
 
 
 BREAKS = _read_breaks()
 FAILURES = {example: each for example, each in BREAKS.items() if each.error}
-
-
-def released_programs() -> list[str]:
-    """Return the names of the release's Python programs, or none if the clone lacks its commit."""
-    if not shutil.which("git"):
-        return []
-    command = ["git", "ls-tree", "--name-only", f"{last_release().commit}:examples"]
-    listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    return [name for name in listed.stdout.split() if name.endswith(".py")]
+# The paths in the release's folder `examples`. A clone that lacks the release has none.
+RELEASED_FILES = released_files("examples")
+RELEASED_PROGRAMS = [path for path in RELEASED_FILES if path.endswith(".py") and "/" not in path]
 
 
 def copy_examples(release: Path, tree: Path) -> None:
@@ -80,6 +73,14 @@ def copy_examples(release: Path, tree: Path) -> None:
     for language in ("go", "typescript"):
         shutil.copy(release / f"sdk/{language}/README.md", tree / f"docs/{language}.md")
     (tree / "sdk").symlink_to(ROOT / "sdk")
+
+
+def copy_working_tree(folder: Path) -> None:
+    """Write the examples and pages as the next release would have them, without build products."""
+    for path in files():
+        if path.startswith(("examples/", "docs/")) or path.endswith("README.md"):
+            (folder / path).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / path, folder / path)
 
 
 def repair(example: str, tree: Path) -> None:

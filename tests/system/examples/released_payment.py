@@ -1,4 +1,4 @@
-"""Runs the cases that the guide of the last release lists for its payment example."""
+"""Runs the cases that the guide of 0.7.0 lists for its payment example, which 0.8.0 replaces."""
 
 import re
 import shutil

@@ -1,4 +1,7 @@
-"""Builds the services among the last release's examples, and returns the commands that run them."""
+"""Builds the services among the examples, and returns the commands that run them.
+
+A case must fit both the last release and the working tree, which becomes the next release.
+"""
 
 import re
 import shutil
@@ -90,6 +93,36 @@ ada|3380|0
 cup|9999|0
 tea|9998|0
 """
+# The guide starts the provider and the shop in terminals of their own, and shows no rows.
+PAYMENT_START = """
+POSTGRES=postgresql://postgres@127.0.0.1:5432
+export DATABASE_URL='postgresql://127.0.0.1:5432/payment?user=postgres'
+export SHOP_URL=http://127.0.0.1:8081 PROVIDER_URL=http://127.0.0.1:8082
+psql -q $POSTGRES -c 'CREATE DATABASE payment'
+cat $EXAMPLES/../sdk/go/sql/postgresql.sql schema.sql | psql -q $DATABASE_URL >/dev/null
+trypact dev >coordinator.log 2>&1 &
+uvicorn provider:app --port 8082 >provider.log 2>&1 &
+until curl -so /dev/null $PROVIDER_URL && trypact tx list &>/dev/null; do kill -0 $!; sleep 1; done
+PORT=8081 SHOP_SERVICE >shop.log 2>&1 &
+await() { until trypact participant list 2>/dev/null | grep -qw $1; do kill -0 $!; sleep 1; done; }
+for name in PARTICIPANTS; do await $name; done
+until curl -so /dev/null $SHOP_URL; do kill -0 $!; sleep 1; done
+"""
+PAYMENT_COMMANDS = """
+order 3 tea >/dev/null
+curl -s -X DELETE $SHOP_URL/orders/3 -H 'Buyer: 9000'
+while trypact tx list --open -o ids | grep -q .; do sleep 1; done
+psql -At $DATABASE_URL -c 'TABLE orders ORDER BY xid' -c 'TABLE stock ORDER BY item'
+for n in 1 3; do curl -s $PROVIDER_URL/payments/order-9000-$n | grep -o '"status":"[a-z]*"'; done
+"""
+PAYMENT_OUTPUT = """
+order-9000-1|tea|paid
+order-9000-3|tea|cancelled
+cup|0|0
+tea|999|0
+"status":"paid"
+"status":"closed"
+"""
 
 
 @dataclass(frozen=True)
@@ -101,12 +134,20 @@ class Example:
         blocks: returns the commands and their outputs, from a tree with the release's pages.
         markers: the programs that it needs, except for curl.
         databases: those that its commands create.
+        main_file: a file in `examples` that a release has only if it has this example. It is needed
+            only if the example is newer than its folders.
     """
 
     folders: tuple[str, ...]
     blocks: Callable[[Path], list[Block]]
     markers: tuple[str, ...]
     databases: tuple[str, ...] = ()
+    main_file: str = ""
+
+    def is_among(self, paths: list[str]) -> bool:
+        """Return whether the files of a folder `examples` include this example."""
+        starts = [self.main_file, *(f"{folder}/" for folder in self.folders)]
+        return all(any(path.startswith(start) for path in paths) for start in starts)
 
     def build(self, tree: Path) -> None:
         """Compile the projects against the libraries in the tree's folder `sdk`."""
@@ -114,7 +155,7 @@ class Example:
             folder = tree / "examples" / name
             if (folder / "pom.xml").exists():
                 _build_java(folder, tree / "sdk/java")
-            elif (folder / "go.mod").exists():
+            elif any(folder.glob("*.go")):
                 builds.go(folder, "build")
             elif (folder / "package.json").exists():
                 _build_typescript(folder, tree / "sdk/typescript", ROOT / "examples" / name)
@@ -188,6 +229,32 @@ def _checkout_blocks(language: str, order_service: str, tree: Path) -> list[Bloc
     ]
 
 
+def _payment_blocks(shop: str, participants: str, tree: Path) -> list[Block]:
+    """Return the orders and the responses of the guide, followed by a withdrawal and the rows."""
+    guide = sections(str(tree / "docs/how-to/payment-providers.md"))
+    *_, orders, responses = guide["Run the example"]
+    start = PAYMENT_START.replace("SHOP_SERVICE", shop).replace("PARTICIPANTS", participants)
+    return [
+        Block("sh", start),
+        Block("sh", orders.text.replace("localhost:8000", "$SHOP_URL")),
+        responses,
+        Block("sh", PAYMENT_COMMANDS),
+        Block("text", PAYMENT_OUTPUT),
+    ]
+
+
+def _payment(
+    shop: str, *markers: str, folders: tuple[str, ...] = (), participants: str = "shop"
+) -> Example:
+    return Example(
+        folders=("payment", *folders),
+        blocks=partial(_payment_blocks, shop, participants),
+        markers=(*markers, "postgres"),
+        databases=("payment",),
+        main_file="payment/schema.sql",
+    )
+
+
 SERVICES = {
     "file": Example(
         folders=("file",),
@@ -232,5 +299,13 @@ SERVICES = {
         blocks=_dubbo_blocks,
         markers=("maven", "mysql", "mariadb", "zookeeper"),
         databases=("dubbo_order", "dubbo_storage", "dubbo_account"),
+    ),
+    "python-payment": _payment("uvicorn shop:app --port 8081", participants="shop payments"),
+    "go-payment": _payment("$EXAMPLES/go/payment/payment", "go", folders=("go/payment",)),
+    "java-payment": _payment(
+        "java -jar $EXAMPLES/java/payment/target/payment.jar", "maven", folders=("java/payment",)
+    ),
+    "typescript-payment": _payment(
+        "node $EXAMPLES/typescript/dist/payment.js", "node", folders=("typescript",)
     ),
 }

@@ -5,6 +5,8 @@ Each example prints the output and the rows that its release has documented. If 
 second run matters most, because a loud break can hide a silent change in the same program.
 
 With the libraries of their own release, the unchanged services must work with today's coordinator.
+
+The cases also run on the working tree's examples, so that they still fit after the next release.
 """
 
 import os
@@ -26,14 +28,20 @@ from tests.support.tutorials import check_commands
 from tests.system.examples.released import (
     BREAKS,
     FAILURES,
+    RELEASED_FILES,
+    RELEASED_PROGRAMS,
     Edit,
     copy_examples,
-    released_programs,
+    copy_working_tree,
     repair,
 )
 from tests.system.examples.released_payment import check_payment_cases
 from tests.system.examples.released_services import SERVICES, Example, with_ending
 from tests.system.examples.terminal import CommandFailed, Terminal, program_case
+
+RELEASED_SERVICES = [name for name in SERVICES if SERVICES[name].is_among(RELEASED_FILES)]
+# These always import the installed SDK.
+IN_PYTHON = ("file", "python-payment")
 
 
 @pytest.fixture
@@ -41,6 +49,14 @@ def tree(release: Path, tmp_path: Path) -> Path:
     """A folder with the examples and pages of the release, and with today's libraries."""
     copy_examples(release, tmp_path)
     return tmp_path
+
+
+@pytest.fixture
+def next_tree(tmp_path: Path) -> Path:
+    """The same folder as `tree` will be once the working tree is released."""
+    copy_working_tree(tmp_path / "release")
+    copy_examples(tmp_path / "release", tmp_path / "tree")
+    return tmp_path / "tree"
 
 
 @pytest.fixture
@@ -57,7 +73,7 @@ def service_cases() -> list[object]:
     """Return a case for each unchanged example, and a second case if it needs a repair."""
     return [
         pytest.param(name, state, marks=marks_of(name))
-        for name in SERVICES
+        for name in RELEASED_SERVICES
         for state in (("unchanged", "repaired") if name in FAILURES else ("unchanged",))
     ]
 
@@ -94,17 +110,28 @@ def check_service(
 
 
 @pytest.mark.reads_repository
-def test_each_released_project_has_a_case(examples: Path) -> None:
+def test_each_project_of_the_working_tree_has_a_case(next_tree: Path) -> None:
+    examples = next_tree / "examples"
     folders = {path for path in examples.iterdir() if path.is_dir()}
-    for manifest in ("pom.xml", "go.mod", "package.json"):
+    for manifest in ("pom.xml", "go.mod", "main.go", "package.json"):
         folders |= {path.parent for path in examples.rglob(manifest)}
-    covered = {"payment", *(name for example in SERVICES.values() for name in example.folders)}
+    covered = {name for example in SERVICES.values() for name in example.folders}
 
-    assert {str(folder.relative_to(examples)) for folder in folders} == covered
-    assert set(released_programs()) == {program.name for program in examples.glob("*.py")}
-    assert BREAKS.keys() <= {*SERVICES, *released_programs()}
+    missing = {str(folder.relative_to(examples)) for folder in folders} - covered
+    assert not missing, "add a case to SERVICES in released_services.py"
+    paths = [str(path.relative_to(examples)) for path in examples.rglob("*")]
     for example in SERVICES.values():
-        assert {"sh", "text"} <= {block.language for block in example.blocks(examples.parent)}
+        assert example.is_among(paths)
+        assert {"sh", "text"} <= {block.language for block in example.blocks(next_tree)}
+
+
+@pytest.mark.reads_repository
+def test_cases_and_breaks_fit_the_examples_of_the_release(examples: Path) -> None:
+    assert set(RELEASED_PROGRAMS) == {program.name for program in examples.glob("*.py")}
+    assert BREAKS.keys() <= {*RELEASED_SERVICES, *RELEASED_PROGRAMS}
+    assert RELEASED_SERVICES
+    for name in RELEASED_SERVICES:
+        assert {"sh", "text"} <= {each.language for each in SERVICES[name].blocks(examples.parent)}
 
 
 @pytest.mark.reads_repository
@@ -146,7 +173,12 @@ def test_released_service_keeps_its_meaning_or_fails_at_once(
 @pytest.mark.processes
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=marks_of(name)) for name in SERVICES if name != "file"]
+    "name",
+    [
+        pytest.param(name, marks=marks_of(name))
+        for name in RELEASED_SERVICES
+        if name not in IN_PYTHON
+    ],
 )
 def test_service_with_a_released_library_works_with_the_new_coordinator(
     name: str, release: Path, tree: Path, request: pytest.FixtureRequest
@@ -155,6 +187,17 @@ def test_service_with_a_released_library_works_with_the_new_coordinator(
     shutil.copytree(release / "sdk", tree / "sdk")
 
     check_service(SERVICES[name], SERVICES[name].blocks(tree), tree, request)
+
+
+@pytest.mark.soak
+@pytest.mark.curl
+@pytest.mark.processes
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=marks_of(name)) for name in SERVICES])
+def test_case_fits_the_service_of_the_working_tree(
+    name: str, next_tree: Path, request: pytest.FixtureRequest
+) -> None:
+    check_service(SERVICES[name], SERVICES[name].blocks(next_tree), next_tree, request)
 
 
 @pytest.mark.soak
@@ -182,9 +225,9 @@ def test_check_of_services_finds_a_confirm_that_releases_the_goods(
 
 @pytest.mark.soak
 @pytest.mark.processes
-def test_released_payment_example_keeps_its_meaning(tree: Path) -> None:
-    with closing(Sandbox(tree)) as sandbox:
-        check_payment_cases(sandbox, tree)
+def test_payment_example_of_0_7_keeps_its_meaning(release_0_7: Path, tmp_path: Path) -> None:
+    with closing(Sandbox(tmp_path)) as sandbox:
+        check_payment_cases(sandbox, release_0_7)
 
 
 def test_check_of_programs_finds_a_comparison_that_is_always_false(
@@ -199,7 +242,7 @@ def test_check_of_programs_finds_a_comparison_that_is_always_false(
 
 @pytest.mark.soak
 @pytest.mark.curl
-@pytest.mark.parametrize("program", [program_case(name) for name in released_programs()])
+@pytest.mark.parametrize("program", [program_case(name) for name in RELEASED_PROGRAMS])
 def test_released_program_keeps_its_meaning_or_fails_at_once(
     program: str, tree: Path, examples: Path, terminal: Terminal
 ) -> None:

@@ -1,4 +1,8 @@
-"""The files of the release that `last-release.toml` names."""
+"""The files of the last release, which the changelog and its history determine.
+
+The first section of the changelog describes the working tree, and the second names the last
+release. The commit of a release is the newest commit whose changelog starts with its section.
+"""
 
 import io
 import os
@@ -14,7 +18,7 @@ from typing import Any, NamedTuple
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, ServerProcess
 
-RECORD = "last-release.toml"
+_CHANGELOG = "CHANGELOG.md"
 
 
 class Release(NamedTuple):
@@ -22,44 +26,78 @@ class Release(NamedTuple):
     commit: str
 
 
+# For tests about this release in particular, which stay valid after later releases.
+RELEASE_0_7 = Release("0.7.0", "5ee957c1ebf45fa32d66d4630e62da005ed1885a")
+
+
 class ReleaseUnavailable(Exception):
-    """No release is recorded, or this copy of the repository does not contain it."""
+    """This copy of the repository does not contain the release."""
+
+
+def last_version(repository: Path = ROOT) -> str:
+    """Return the version that precedes the working tree. This needs no history."""
+    return _headings((repository / _CHANGELOG).read_text())[1]
 
 
 def last_release(repository: Path = ROOT) -> Release:
-    """Return the release that precedes the working tree. Raises ValueError if the record is wrong.
+    """Return the release that precedes the working tree. Raises like `find_release`."""
+    return find_release(last_version(repository), repository)
 
-    The first section of the changelog describes the working tree, so the record must name the
-    second. Otherwise the tests would compare a release with itself, or skip a release.
+
+def find_release(version: str, repository: Path = ROOT) -> Release:
+    """Return the newest commit whose changelog starts with the section of a version.
+
+    Raises:
+        ReleaseUnavailable: the copy is an archive or a shallow clone.
+        ValueError: the complete history has no such commit.
     """
-    release = Release(**tomllib.loads((repository / RECORD).read_text()))
-    changelog = (repository / "CHANGELOG.md").read_text()
-    current, previous, *_ = re.findall(r"(?m)^## (.+)", changelog)
-    if release.version != previous:
-        raise ValueError(
-            f"{RECORD}: names {release.version}, but the release before the changelog's section"
-            f" {current!r} is {previous}; see docs/how-to/release.md"
-        )
-    return release
+    # The commit is either the head, or a parent of the commit that has added the next section.
+    # `-m` also finds a section that a merge has added.
+    log = ("log", "--topo-order", "-m", "--no-patch", "--format=%P", "-G^## ", "--", _CHANGELOG)
+    candidates = _git(repository, "rev-parse", "HEAD") + _git(repository, *log)
+    for commit in candidates.split():
+        if _headings(_git(repository, "show", f"{commit}:{_CHANGELOG}"))[:1] == [version]:
+            return Release(version, commit)
+    raise _missing(version, repository)
+
+
+def _headings(changelog: str) -> list[str]:
+    return re.findall(r"(?m)^## (.+)", changelog)
+
+
+def _git(repository: Path, *arguments: str) -> str:
+    """Return the output of a command, which is empty if its commit or file does not exist."""
+    if not (shutil.which("git") and (repository / ".git").exists()):
+        raise ReleaseUnavailable("a release can be read only from a clone, with git")
+    command = ["git", *arguments]
+    done = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
+    return done.stdout
+
+
+def _missing(version: str, repository: Path) -> Exception:
+    if _git(repository, "rev-parse", "--is-shallow-repository").strip() == "true":
+        return ReleaseUnavailable(f"this clone lacks release {version}: git fetch --unshallow")
+    return ValueError(f"the history has no release {version}; see docs/how-to/release.md")
+
+
+def released_files(folder: str) -> list[str]:
+    """Return the paths below a folder of the last release, or none if it is unavailable."""
+    try:
+        commit = last_release().commit
+    except (ReleaseUnavailable, ValueError):
+        # This runs while pytest collects tests. The fixture `release` reports the error.
+        return []
+    return _git(ROOT, "ls-tree", "-r", "--name-only", f"{commit}:{folder}").splitlines()
 
 
 def extract_release(folder: Path, repository: Path = ROOT, release: Release | None = None) -> None:
     """Write the files of a release, by default of the last one, into a folder.
 
-    Raises ReleaseUnavailable, or ValueError if the record is wrong.
+    Raises ReleaseUnavailable, or ValueError if the history contradicts the changelog.
     """
     version, commit = release or last_release(repository)
-    if not commit:
-        raise ReleaseUnavailable(f"{RECORD} names no commit")
-    # A branch or a tag could move.
-    if not re.fullmatch(r"[0-9a-f]{40}", commit):
-        raise ValueError(f"{RECORD}: {commit!r} is not the full hash of a commit")
-    if not (shutil.which("git") and (repository / ".git").exists()):
-        raise ReleaseUnavailable(f"release {version} can be read only from a clone, with git")
-    if subprocess.run(["git", "cat-file", "-e", commit], cwd=repository, check=False).returncode:
-        if not (repository / ".git/shallow").exists():
-            raise ValueError(f"{RECORD}: the history has no commit {commit}")
-        raise ReleaseUnavailable(f"this clone lacks release {version}: git fetch origin {commit}")
+    if not _git(repository, "cat-file", "-t", commit):
+        raise _missing(version, repository)
     archive = subprocess.check_output(["git", "archive", commit], cwd=repository)
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         # Python has filters since 3.11.4, and Debian 12 has 3.11.2.
@@ -67,7 +105,7 @@ def extract_release(folder: Path, repository: Path = ROOT, release: Release | No
         files.extractall(folder)
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     if (found := project["version"]) != version:
-        raise ValueError(f"{RECORD}: the commit has version {found}, not {version}")
+        raise ValueError(f"the commit {commit} of release {version} has version {found}")
     _write_metadata(folder / f"sdk/trypact-{version}.dist-info", project)
 
 

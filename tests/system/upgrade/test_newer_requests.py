@@ -1,7 +1,4 @@
-"""A coordinator of the last release rejects a request that it cannot serve, and starts nothing.
-
-Delete a test here when `last-release.toml` names a release that serves its request.
-"""
+"""A coordinator of 0.7.0 rejects a request that it cannot serve, and starts nothing."""
 
 from pathlib import Path
 
@@ -16,9 +13,11 @@ from tests.system.upgrade.last_release import environment_of
 pytestmark = pytest.mark.processes
 
 
-def test_last_release_rejects_a_wait_for_pending_tries(release: Path) -> None:
+def test_release_0_7_rejects_a_wait_for_pending_tries(release_0_7: Path) -> None:
     coordinator, address = start_coordinator(
-        "memory:", environment=environment_of(release), arguments=["--http-listen", "127.0.0.1:0"]
+        "memory:",
+        environment=environment_of(release_0_7),
+        arguments=["--http-listen", "127.0.0.1:0"],
     )
     try:
         url = coordinator.wait_for(r"(http://127\.0\.0\.1:\d+)")[1]
