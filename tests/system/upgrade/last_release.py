@@ -27,7 +27,7 @@ class Release(NamedTuple):
 
 
 # For tests about this release in particular, which stay valid after later releases.
-RELEASE_0_7 = Release("0.7.0", "5ee957c1ebf45fa32d66d4630e62da005ed1885a")
+RELEASE_0_7 = Release(**tomllib.loads((ROOT / "last-release.toml").read_text()))
 
 
 class ReleaseUnavailable(Exception):
