@@ -10,13 +10,13 @@
   </parent>
   <groupId>example</groupId>
   <artifactId>payment</artifactId>
-  <version>0.7.0</version>
+  <version>0.8.0</version>
 
   <dependencies>
     <dependency>
       <groupId>trypact</groupId>
       <artifactId>trypact</artifactId>
-      <version>0.7.0</version>
+      <version>0.8.0</version>
     </dependency>
     <dependency>
       <groupId>org.springframework.boot</groupId>

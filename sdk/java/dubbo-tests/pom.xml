@@ -19,7 +19,7 @@
     <dependency>
       <groupId>trypact</groupId>
       <artifactId>trypact</artifactId>
-      <version>0.7.0</version>
+      <version>0.8.0</version>
     </dependency>
     <dependency>
       <groupId>org.apache.dubbo</groupId>
