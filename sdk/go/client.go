@@ -124,7 +124,8 @@ type Branch struct {
 	Pivot bool
 	// Attempts is the number of failed calls after which a Try or a notice is given up.
 	Attempts int
-	// RetryFor is the same limit as a time, counted from the first failed call.
+	// RetryFor is the same limit as a time, counted from the first failed call. It starts again
+	// after a pending answer.
 	RetryFor time.Duration
 	// ShareResult passes the result of the Try to the branches that have this one in After.
 	ShareResult bool

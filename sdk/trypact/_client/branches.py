@@ -52,6 +52,7 @@ def tcc(
             is not a failure.
         retry_for: seconds from the first failed call until the transaction is cancelled. Without
             either limit, the Try is retried until the deadline or its handler's fifth exception.
+            After PENDING, `retry_for` starts again, and exceptions have no default limit.
         share_result: pass the result of the Try to the branches that name this one in `after`.
             Their handlers read it with `Call.result_of`.
 
@@ -93,6 +94,7 @@ def saga(
             is not a failure.
         retry_for: seconds from the first failed call until the transaction is cancelled. Without
             either limit, the Try is retried until the deadline or its handler's fifth exception.
+            After PENDING, `retry_for` starts again, and exceptions have no default limit.
         pivot: the step cannot be compensated, so its result decides the transaction. All other tcc
             and saga branches must come before a pivot, or be saga steps after it, which are retried
             until they succeed. Neither the pivot nor a step after it can have `attempts` or

@@ -56,7 +56,7 @@ export interface Branch {
   pivot?: boolean;
   /** The number of failed calls after which a Try or a notice is given up. */
   attempts?: number;
-  /** The time after which a failing Try or notice is given up. */
+  /** The time after which a failing Try or notice is given up. A pending answer restarts it. */
   retryForMs?: number;
   /** Passes the result of the Try to the branches that name this one in `after`. */
   shareResult?: boolean;

@@ -107,7 +107,10 @@ public final class Branch {
     return with(copy -> copy.put("attempts_max", attempts));
   }
 
-  /** Gives up a Try or a notice when its calls have failed for this time. */
+  /**
+   * Gives up a Try or a notice when its calls have failed for this time, which starts again after a
+   * pending answer.
+   */
   public Branch retryFor(Duration time) {
     return with(copy -> copy.put("retry_for_ms", Durations.toMillis("retryFor", time)));
   }
