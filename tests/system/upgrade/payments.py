@@ -64,8 +64,8 @@ _TABLES = {
     ],
 }
 _COUNT_BATCHED = {
-    "ledger": "SELECT count(*) FROM entries WHERE calls > 1",
-    "bank": "SELECT count(*) FROM entry WHERE calls > 1",
+    "ledger": "SELECT count(*) FROM entries WHERE calls > 1 AND kind = 'confirm'",
+    "bank": "SELECT count(*) FROM entry WHERE calls > 1 AND operation = 'confirm'",
 }
 
 
@@ -219,8 +219,15 @@ class Payments(Load):
         assert await asyncio.to_thread(former.stop) == 0
         await self.progress()
 
+    async def interrupt(self, service: str, tree: Path) -> None:
+        """Stop the only instance of a subscriber, and start another after some more payments."""
+        assert await asyncio.to_thread(self._instances[service].stop) == 0
+        del self._ports[service][0]
+        await self.progress()
+        await self.start(service, tree)
+
     async def wait_for_batches(self) -> None:
-        """Wait until the running instances in Python and Go have each committed a batch."""
+        """Wait until the running instances in Python and Go have each confirmed a batch."""
 
         def count(service: str) -> int:
             return int(execute(self.databases[service], _COUNT_BATCHED[service])[0][0])

@@ -136,7 +136,8 @@ async def run_ledger(engine: sa.Engine, coordinators: str, port: int) -> AsyncIt
         def confirm(self, calls: Calls, connection: sa.Connection) -> None:
             for call in calls:
                 enter(connection, call.request, "confirm", len(calls))
-                outbox.add(connection, Message("ledger.receipt", call.request))
+                receipt = Message("ledger.receipt", call.request, id=call.derived_id("receipt"))
+                outbox.add(connection, receipt)
 
         @trypact.batch_handler
         def cancel(self, calls: Calls, connection: sa.Connection) -> None:

@@ -292,6 +292,7 @@ async def test_upgrade_and_rollback_fail_no_payment(
             ]
             async with installation.unfinished_payments(release, ROOT, "upgrade"):
                 await installation.upgrade()
+            await payments.interrupt("points", ROOT)
             for order in (paid, withdrawn, paid_last):
                 await installation.check_page(order)
             await installation.pay_later(paid)
