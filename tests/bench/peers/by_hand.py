@@ -47,6 +47,8 @@ because the machine and the timing of a turn differ. 0.7.0 is not faster.
 * **A single saga** is slower than on DTM with Go in every language, although Spring's ratio is
   inconclusive. A single TCC transfer has no clear result, because one of its three rounds was
   disturbed for all systems.
+* **With one client, counters and batch handlers** have no concurrent calls to share a commit with.
+  They were not measured in this run, and were behind the faster peer in 0.6.0.
 
 ### Sold-out accounts since 0.7.0
 
