@@ -302,6 +302,8 @@ def test_library_budgets_compare_the_turns_of_one_round(
 
 
 @pytest.mark.soak
+@pytest.mark.go
+@pytest.mark.postgres
 @pytest.mark.timeout(600)
 def test_refusals_measures_and_audits_every_load(
     processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
