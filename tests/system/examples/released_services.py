@@ -6,7 +6,7 @@ A case must fit both the last release and the working tree, which becomes the ne
 import re
 import shutil
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree
@@ -175,20 +175,20 @@ def _build_typescript(folder: Path, library: Path, installed: Path) -> None:
 
 
 def _build_java(folder: Path, library: Path) -> None:
-    version = ElementTree.parse(library / "pom.xml").findtext("{*}version", "")
     if library.resolve() == wallet.LIBRARY:
         wallet.build()
     else:
-        jar = library / f"target/trypact-{version}.jar"
         # Both libraries may have the same version, and they share Maven's local repository.
-        version += "-released"
-        _set_library_version(library / "pom.xml", version)
+        _set_library_version(library / "pom.xml", f"{_version_of(library)}-released")
         build_once("released-java", lambda: wallet.maven(library, "install", "-Dmaven.test.skip"))
         # The guides extract the fence's SQL from the jar of their own tree.
         wallet.maven(library, "package", "-Dmaven.test.skip")
-        jar.with_stem(f"trypact-{version}").rename(jar)
-    _set_library_version(folder / "pom.xml", version)
+    _set_library_version(folder / "pom.xml", _version_of(library))
     wallet.maven(folder, "package", "-Dmaven.test.skip")
+
+
+def _version_of(library: Path) -> str:
+    return ElementTree.parse(library / "pom.xml").findtext("{*}version", "")
 
 
 def _set_library_version(pom: Path, version: str) -> None:
@@ -196,6 +196,13 @@ def _set_library_version(pom: Path, version: str) -> None:
     text, count = re.subn(dependency, rf"\g<1>{version}", pom.read_text())
     assert count == 1, pom
     pom.write_text(text)
+
+
+def with_built_jar(blocks: list[Block], tree: Path) -> list[Block]:
+    """Return the blocks with the version of the Java library that the tree was built with."""
+    jar = f"target/trypact-{_version_of(tree / 'sdk/java')}.jar"
+    pattern = re.compile(r"target/trypact-[\d.]+\.jar")
+    return [replace(block, text=pattern.sub(jar, block.text)) for block in blocks]
 
 
 def with_ending(blocks: list[Block], instead_of: str, commands: str, output: str) -> list[Block]:

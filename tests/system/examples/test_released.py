@@ -36,7 +36,7 @@ from tests.system.examples.released import (
     repair,
 )
 from tests.system.examples.released_payment import check_payment_cases
-from tests.system.examples.released_services import SERVICES, Example, with_ending
+from tests.system.examples.released_services import SERVICES, Example, with_built_jar, with_ending
 from tests.system.examples.terminal import CommandFailed, Terminal, program_case
 
 RELEASED_SERVICES = [name for name in SERVICES if SERVICES[name].is_among(RELEASED_FILES)]
@@ -83,6 +83,7 @@ def check_service(
 ) -> None:
     """Build an example, run commands on the servers that it needs, and compare their output."""
     example.build(tree)
+    blocks = with_built_jar(blocks, tree)
     mysql_url, postgres_url = (
         request.getfixturevalue(f"{server}_url") if server in example.markers else ""
         for server in ("mysql", "postgres")
