@@ -31,6 +31,8 @@ jobs:
           - connection-tests
           - deploy-tests
           - oceanbase-tests
+          - example-tests
+          - upgrade-tests
           - other-tests
           - cluster
           - cluster-shop

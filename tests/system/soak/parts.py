@@ -88,6 +88,10 @@ PYTEST_PARTS = {
     "deploy-tests": PytestPart(["tests/system/deploy"], workers=1),
     # Each worker would start a server with 2 GB of memory.
     "oceanbase-tests": PytestPart(["tests/system/oceanbase"], workers=1),
+    # Each build of an example loads both cores.
+    "example-tests": PytestPart(["tests/system/examples"], workers=2),
+    # Each upgrade under load keeps both cores busy.
+    "upgrade-tests": PytestPart(["tests/system/upgrade"], workers=1),
     "other-tests": PytestPart(["tests"], workers=2),
 }
 # In the order of docs/reliability.md.
