@@ -32,7 +32,7 @@ DEPLOYS = {
     "rolling": "start old-2, start new-1, stop old-1, start new-2, stop old-2, start old-9",
     "rollback": "start new-1, stop old-1, start old-2, stop new-1, start new-9",
     "stop_and_start": "stop old-1, start new-1, start old-9",
-    "crashed_canary": "start new-1, kill new-1, start new-9",
+    "crashed_canary": "start new-1, kill new-1, start old-2, start new-9",
 }
 EFFECTS = {"action": ["confirm", "try"], "topic": ["deliver"]}
 
@@ -107,12 +107,15 @@ async def test_deploy_of_processes_loses_no_transaction_and_no_message(
         running = tasks.create_task(load.run())
         always = set(BRANCHES) - {("new", "action"), ("new", "topic")}
         await load.until_accepted(always)
-        for step in DEPLOYS[deploy].split(", "):
-            await perform(*step.split())
+        latest = "old"
+        for verb, name in map(str.split, DEPLOYS[deploy].split(", ")):
+            await perform(verb, name)
+            if verb == "start":
+                latest = name.partition("-")[0]
             live = {name.partition("-")[0] for name in started.keys() - addresses}
-            served = {key for key in BRANCHES if key[0] in ("both", *live)}
-            if not live:
-                served = {("both", "topic"), ("old", "topic")}
+            served = {key for key in BRANCHES if live and key[0] in ("both", *live)}
+            # The subscriptions of the latest registration outlast its instance.
+            served |= {("both", "topic"), (latest, "topic")}
             await load.until_accepted(served)
             always &= served
 
