@@ -27,6 +27,8 @@ _BATCH_SIZE = 16
 _BATCHES_MAX = 50
 # Other nodes apply a commit of this size for longer than a takeover lasts.
 _LAG_BATCH_SIZE = 3_000
+# On a busy machine, a takeover sometimes outlasts that lag, which the suite cannot observe.
+_ROUNDS_WITH_NODES = 3
 # A takeover may wait for the locks of a held batch, which does not stage the race.
 _HOLD_S_MAX = 30
 # The server ends a transaction that is idle for 2 s, which a takeover on a busy machine can exceed.
@@ -175,10 +177,17 @@ async def take_over_at_each_request(
     """
     first, *others = open_another.urls
     successors = await open_successors(open_another, others or [first])
+    for number in range(_ROUNDS_WITH_NODES if others else 1):
+        await _run_round(open_another, gate, successors, f"h{number}", is_cut=is_cut)
+
+
+async def _run_round(
+    open_another: Opener, gate: RequestGate, successors: list[Journal], name: str, *, is_cut: bool
+) -> None:
     number, attempt = 1, 1
     while attempt <= _STAGING_ATTEMPTS:
         successor = successors[number % len(successors)]
-        takeover = Takeover(open_another(gate.url), successor, f"h{number}-{attempt}")
+        takeover = Takeover(open_another(gate.url), successor, f"{name}-{number}-{attempt}")
         async with asyncio.timeout(_WAIT_S_MAX):
             await takeover.begin()
             request = gate.hold(number)
@@ -191,7 +200,7 @@ async def take_over_at_each_request(
                 return
             try:
                 is_staged = await _take_over_before(
-                    request, takeover, is_cut=is_cut, has_nodes=bool(others)
+                    request, takeover, is_cut=is_cut, has_nodes=len(open_another.urls) > 1
                 )
             finally:
                 request.released.set()
