@@ -230,6 +230,8 @@ class _GateHandler(BaseHTTPRequestHandler):
         if location:
             self.send_header("location", location)
         self.send_header("content-length", str(length or len(body)))
+        # Java's client would otherwise reuse the connection, which this server is about to close.
+        self.send_header("connection", "close")
         self.end_headers()
         self.wfile.write(body)
 
