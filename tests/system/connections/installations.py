@@ -12,6 +12,7 @@ from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.process import free_port
 from tests.support.servers.rabbitmq import RabbitMqServer
 from tests.support.servers.redis import RedisServer
+from tests.support.waiting import wait_until
 from tests.system.connections.failover import HOST, Installation
 
 PASSWORD = "secret"
@@ -37,6 +38,7 @@ class Postgres(Installation):
     def demote(self, primary: Installation) -> None:
         self.server.execute("ALTER SYSTEM SET default_transaction_read_only = on")
         self.server.execute("SELECT pg_reload_conf()")
+        wait_until(lambda: self.server.execute("SHOW transaction_read_only") == [("on",)])
 
     def replicate(self, statement: str) -> None:
         self.server.execute(f"BEGIN READ WRITE; {statement}; COMMIT")
