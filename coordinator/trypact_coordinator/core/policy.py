@@ -102,6 +102,14 @@ def pending_poll_us(policy: Policy, calls: int) -> int:
     return policy.pending_poll_interval_ms * factor * MILLISECOND
 
 
+def last_poll_at(policy: Policy, action: str, deadline_at: int) -> int:
+    """Return the instant before the deadline at which a PENDING Try is called in any case.
+
+    It leaves the time for that call, and for its retry or for the Try of the next step.
+    """
+    return deadline_at - 2 * policy.call_timeout_us(action)
+
+
 def local_commit_wait_us(timeout_ms: int) -> int:
     """Return how long the coordinator waits for the report of a local commit before it calls.
 

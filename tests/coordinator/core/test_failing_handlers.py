@@ -6,6 +6,7 @@ from trypact._protocol.limits import TRY_HANDLER_FAILURES_MAX
 from trypact_coordinator.core.events import (
     Answer,
     Answered,
+    Event,
     Ok,
     Pending,
     Recovered,
@@ -13,11 +14,12 @@ from trypact_coordinator.core.events import (
     TimerFired,
     Unknown,
 )
-from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.policy import SECOND, Policy
 from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.step import begin, step
 from trypact_coordinator.core.transaction import (
     BranchSpec,
+    Decision,
     Failure,
     Kind,
     Operation,
@@ -84,6 +86,27 @@ def test_budget_of_time_starts_again_after_a_pending_answer():
     two_errors_minutes_apart: list[Answer] = [RAISED, *[Pending()] * 6, RAISED]
 
     assert run(branch, two_errors_minutes_apart).state is State.TRYING
+
+
+@pytest.mark.parametrize("kind", [Kind.TCC, Kind.SAGA])
+@pytest.mark.parametrize("timeout_s", [12, 60, 150, 300, 600, 1800, 86_400])
+def test_try_that_succeeds_without_a_report_is_confirmed(kind: Kind, timeout_s: int):
+    now, policy = 1, Policy()
+    spec = Spec("x", "n", timeout_s * 1000, b"")
+    result = begin(spec, (replace(STEP, kind=kind),), now, 1, policy)
+    succeeds_at = result.transaction.deadline_at - 10 * SECOND
+
+    while not result.transaction.decided:
+        event: Event = TimerFired()
+        if result.calls:
+            answer = Ok() if now >= succeeds_at else Pending()
+            event = Answered("a", Operation.TRY, result.calls[0].attempt, answer)
+        else:
+            assert result.wake_at is not None
+            now = result.wake_at
+        result = step(result.transaction, event, now, policy)
+
+    assert result.transaction.decision is Decision.CONFIRM
 
 
 def test_deadline_blames_the_pending_try_and_not_its_unsent_follower_after_a_reload():
