@@ -47,7 +47,8 @@ def serve(
             participant.run(listen, coordinator=coordinator, advertise=advertise)
     except ModuleNotFoundError as missing:
         raise click.ClickException(
-            f"this command needs {missing.name}; {install_hint('mysql')}"
+            f"this command needs {missing.name}; {install_hint('psycopg')} for PostgreSQL, "
+            'or ".[mysql]" for MySQL and MariaDB'
         ) from None
     except (TrypactError, SystemExit) as error:
         raise click.ClickException(str(error)) from None
