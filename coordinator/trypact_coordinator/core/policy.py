@@ -10,6 +10,8 @@ SECOND = 1_000_000
 
 # The longest interval between the calls of a PENDING operation, as a multiple of the first one.
 PENDING_POLL_FACTOR_MAX = 60
+# The longest time between the last call of a PENDING Try and the deadline; see `last_poll_at`.
+_LAST_POLL_LEAD_US_MAX = 10 * SECOND
 # Time after the decision after which a PENDING operation without a report is stuck.
 REPORT_TIMEOUT_US = 3_600 * SECOND
 # The interval at which a transaction tests whether the check for lost history has ended.
@@ -105,9 +107,10 @@ def pending_poll_us(policy: Policy, calls: int) -> int:
 def last_poll_at(policy: Policy, action: str, deadline_at: int) -> int:
     """Return the instant before the deadline at which a PENDING Try is called in any case.
 
-    It leaves the time for that call, and for its retry or for the Try of the next step.
+    It leaves the time for that call, and for its retry or for the Try of the next step. A long call
+    timeout does not move it earlier, because no call would find a result that comes after it.
     """
-    return deadline_at - 2 * policy.call_timeout_us(action)
+    return deadline_at - min(2 * policy.call_timeout_us(action), _LAST_POLL_LEAD_US_MAX)
 
 
 def local_commit_wait_us(timeout_ms: int) -> int:

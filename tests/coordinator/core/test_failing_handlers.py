@@ -90,8 +90,11 @@ def test_budget_of_time_starts_again_after_a_pending_answer():
 
 @pytest.mark.parametrize("kind", [Kind.TCC, Kind.SAGA])
 @pytest.mark.parametrize("timeout_s", [12, 60, 150, 300, 600, 1800, 86_400])
-def test_try_that_succeeds_without_a_report_is_confirmed(kind: Kind, timeout_s: int):
-    now, policy = 1, Policy()
+@pytest.mark.parametrize("call_timeout_s", [5, 60])
+def test_try_that_succeeds_without_a_report_is_confirmed(
+    kind: Kind, timeout_s: int, call_timeout_s: int
+):
+    now, policy = 1, Policy(action_timeouts_ms={STEP.action: call_timeout_s * 1000})
     spec = Spec("x", "n", timeout_s * 1000, b"")
     result = begin(spec, (replace(STEP, kind=kind),), now, 1, policy)
     succeeds_at = result.transaction.deadline_at - 10 * SECOND
