@@ -3,7 +3,7 @@
 The table needs a key `sku`. Each conflict adds rows of its own, which are copies of a given row.
 """
 
-import secrets
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -13,6 +13,8 @@ from tests.support.language_services import connect
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 _Run = Callable[[str], Sequence[Any]]
+# Some tables allow keys of only 8 characters, which is too short for unique random keys.
+_PREFIX_NUMBERS = itertools.count()
 
 
 @contextmanager
@@ -66,7 +68,7 @@ def deadlock(url: str, sku: str) -> Iterator[str]:
 def _add_rows(run: _Run, sku: str, count: int) -> list[str]:
     """Insert copies of a row, and return their keys in order."""
     ((_, *numbers),) = run(f"SELECT * FROM stock WHERE sku = '{sku}'")
-    prefix = f"r{secrets.token_hex(2)}"
+    prefix = f"r{next(_PREFIX_NUMBERS):04}"
     keys = [f"{prefix}{number:03}" for number in range(count)]
     run(f"INSERT INTO stock VALUES {', '.join(repr((key, *numbers)) for key in keys)}")
     return keys
