@@ -121,13 +121,20 @@ def test_command_without_its_library_names_the_extra(command: str) -> None:
     assert fix == "  fix: Install the missing package and try again."
 
 
-@pytest.mark.parametrize("library", ["sqlalchemy", "pymysql"])
-def test_participant_serve_without_a_library_names_the_extra(library: str, tmp_path: Path) -> None:
-    (file := tmp_path / "a.toml").write_text('name = "a"\ndatabase = "mysql://a@127.0.0.1:1/a"')
+@pytest.mark.parametrize(
+    ("library", "scheme"),
+    [("sqlalchemy", "mysql"), ("pymysql", "mysql"), ("psycopg", "postgresql")],
+)
+def test_participant_serve_without_a_library_names_the_extras(
+    library: str, scheme: str, tmp_path: Path
+) -> None:
+    file = tmp_path / "a.toml"
+    file.write_text(f'name = "a"\ndatabase = "{scheme}://a@127.0.0.1:1/a"')
     run = "from trypact_coordinator.cli.entry import main; sys.exit(main())"
     process = without(library, f"sys.argv = ['trypact', 'participant', 'serve', '{file}']; {run}")
     assert process.returncode == 1
-    assert f"needs {library}; {hint('mysql')}" in process.stderr
+    advice = f'{hint("psycopg")} for PostgreSQL, or ".[mysql]" for MySQL and MariaDB'
+    assert f"needs {library}; {advice}" in process.stderr
 
 
 @pytest.mark.parametrize("library", ["click", "msgspec"])

@@ -2,7 +2,6 @@
 
 import json
 import re
-import sys
 import tomllib
 from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
@@ -315,21 +314,3 @@ def test_error_of_a_file_names_the_key_without_words_of_python(
     assert output.startswith(error)
     assert not re.search("None|dataclass|Annotated|handler|Error", output)
     assert SCHEMA.is_valid(tomllib.loads(text)) == ((old, new, error) in INVALID_MEANINGS)
-
-
-@pytest.mark.parametrize(
-    ("scheme", "driver", "extra"),
-    [("postgresql", "psycopg", "psycopg"), ("mysql", "pymysql", "mysql")],
-)
-def test_serve_names_the_extra_of_a_missing_driver(
-    scheme: str, driver: str, extra: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
-    file = tmp_path / "bank.toml"
-    file.write_text(FILE)
-    monkeypatch.setenv("TRYPACT_DATABASE", f"{scheme}://ada@127.0.0.1/bank")
-    monkeypatch.setitem(sys.modules, driver, None)
-
-    result = CliRunner().invoke(serve, [str(file), "--check"])
-
-    assert f"this command needs {driver}" in result.output
-    assert f'".[{extra}]"' in result.output
