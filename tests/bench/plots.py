@@ -150,6 +150,7 @@ def overload(figure: Figure, results: BenchmarkResults) -> None:
         axes.set_title(f"Overloaded {subject}")
         axes.set(xlabel="offered per second", ylabel="confirmed per second")
         axes.set(xlim=(0, None), ylim=(0, 1.15 * axes.get_ylim()[1]))
+        axes.locator_params(axis="x", nbins=5)
         axes.xaxis.set_major_formatter(_THOUSANDS)
         axes.yaxis.set_major_formatter(_THOUSANDS)
         axes.grid(color="#DDDDDD", linewidth=0.6)
