@@ -11,7 +11,7 @@ import (
 )
 
 // The oldest version of the routines with which all features of this library work.
-const routinesVersion = "6"
+const routinesVersion = "7"
 
 var (
 	errDatabase  = errors.New("the database is unavailable")

@@ -49,7 +49,7 @@ class OutdatedRoutines extends Error {
 }
 
 /** The oldest version of the routines with which all features of this library work. */
-export const ROUTINES_VERSION = "6";
+export const ROUTINES_VERSION = "7";
 // A routine or a table does not exist. MySQL reports 1370 without the right to call.
 const MISSING_CODES = ["42883", "42P01", "1305", "1146", "1370"];
 const MYSQL_SIGNAL = "1644";

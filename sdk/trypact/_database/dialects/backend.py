@@ -71,7 +71,7 @@ class Backend:
         return nullcontext()
 
     def limit_transaction(self, limits: TimeLimits, send: Callable[[str], object]) -> None:
-        """Apply the limits that an open transaction can have."""
+        """Apply the limits that an open transaction can have, and make its commit durable."""
 
     def set_read_committed(self, connection: Connection) -> None:
         """Give this isolation level to the next transaction, in which no handler may run.

@@ -31,6 +31,12 @@ _KEEPALIVES = " || ".join(
         ("tcp_keepalives_count", 5),
     )
 )
+# An expression with which the open transaction's commit waits for the disk. Its answer is a promise
+# to other services, whereas `synchronous_commit = off` loses the last commits in a crash.
+_COMMIT_DURABLY = (
+    "CASE current_setting('synchronous_commit')"
+    " WHEN 'off' THEN set_config('synchronous_commit', 'on', true) ELSE '' END"
+)
 # The first of two parameters that are multiplied.
 _FACTOR = re.compile(r"(%\(\w+\)s|\$\d+)(?=\s*\*\s*(%\(|\$\d))")
 
@@ -59,7 +65,7 @@ class PostgreSql(Backend):
         return int(send("SELECT pg_backend_pid()").rows[0][0])
 
     def limit_transaction(self, limits: TimeLimits, send: Callable[[str], object]) -> None:
-        send(f"SELECT {limit_silence(limits.idle_ms)}, {at_most('lock_timeout', limits.lock_ms)}")
+        send(f"SELECT {transaction_settings(limits.lock_ms, limits.idle_ms)}")
 
     def set_read_committed(self, connection: Connection) -> None:
         # A listener of the pool may have begun a transaction. It keeps its level, because ending it
@@ -78,23 +84,27 @@ class PostgreSql(Backend):
         return _FACTOR.sub(r"\1 * 1", text)
 
 
-def at_most(setting: str, milliseconds: int | str) -> str:
-    """Return an expression that lowers a timeout of PostgreSQL for the open transaction.
+def transaction_settings(lock_ms: int | str, idle_ms: int | str | None = None) -> str:
+    """Return an expression that limits the open transaction's waits, and makes its commit durable.
 
-    As a part of another statement, it has the effect of SET LOCAL without the round trip.
-    `milliseconds` may be a parameter, whose value NULL changes nothing.
+    As a part of another statement, it has the effect of SET LOCAL without the round trip. Each
+    limit may be a parameter, whose value NULL changes nothing. A transaction of a single statement
+    is never idle, and so needs no `idle_ms`.
     """
+    settings = f"{_at_most('lock_timeout', lock_ms)} || {_COMMIT_DURABLY}"
+    return settings if idle_ms is None else f"{settings} || {_limit_silence(idle_ms)}"
+
+
+def _at_most(setting: str, milliseconds: int | str) -> str:
+    """Return an expression that lowers a timeout of PostgreSQL for the open transaction."""
     current = f"date_part('epoch', CAST(current_setting('{setting}') AS interval)) * 1000"
     lower = f"least(nullif(CAST({current} AS bigint), 0), CAST({milliseconds} AS bigint))"
     return f"set_config('{setting}', CAST(coalesce({lower}, 0) AS text), true)"
 
 
-def limit_silence(idle_ms: int | str) -> str:
-    """Return an expression with which PostgreSQL ends the open transaction of a silent client.
-
-    `idle_ms` may be a parameter, whose value NULL changes nothing.
-    """
-    limits = f"{at_most(IDLE_SETTING, idle_ms)} || {_KEEPALIVES}"
+def _limit_silence(idle_ms: int | str) -> str:
+    """Return an expression with which PostgreSQL ends the open transaction of a silent client."""
+    limits = f"{_at_most(IDLE_SETTING, idle_ms)} || {_KEEPALIVES}"
     return f"CASE WHEN CAST({idle_ms} AS bigint) IS NULL THEN '' ELSE {limits} END"
 
 

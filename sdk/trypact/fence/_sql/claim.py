@@ -37,7 +37,7 @@ from sqlalchemy import text
 from trypact._call import IncomingCall
 from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
 from trypact._database.compiled import Parameters, compiled
-from trypact._database.dialects.postgresql import at_most, limit_silence
+from trypact._database.dialects.postgresql import transaction_settings
 from trypact._database.time_limits import TimeLimits
 from trypact.fence._rules import (
     WITH_RESULT,
@@ -203,9 +203,9 @@ class PostgresUpserts(Upserts):
             " CAST(r -> 7 AS bigint), CAST(r -> 8 AS bigint), CAST(r -> 9 AS bigint)"
             " FROM jsonb_array_elements(CAST(CAST(:rows AS text) AS jsonb)) AS r"
         )
-        # The WHERE clause sets the transaction's timeouts as a side effect, which saves a round
+        # The WHERE clause changes the transaction's settings as a side effect, which saves a round
         # trip. PostgreSQL evaluates it before the insert, so they already apply to the claim.
-        limits = f"(SELECT {at_most('lock_timeout', ':lock_ms')} || {limit_silence(':idle_ms')})"
+        limits = f"(SELECT {transaction_settings(':lock_ms', ':idle_ms')})"
         claim = f"WHERE {limits} IS NOT NULL {_ON_CONFLICT} {_CLAIM_EXISTING} RETURNING {_RETURNED}"
         insert = f"INSERT INTO {table} AS f ({_COLUMNS}) SELECT"
         self._claim_one, self._claim_many, self._store = (

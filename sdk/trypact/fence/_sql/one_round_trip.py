@@ -11,7 +11,7 @@ from functools import lru_cache
 from trypact._call import IncomingCall, Ok, Refused
 from trypact._database.adapters.guard import SqlDatabase
 from trypact._database.compiled import compiled
-from trypact._database.dialects.postgresql import at_most
+from trypact._database.dialects.postgresql import transaction_settings
 from trypact._database.errors import may_be_outdated
 from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
 from trypact._enums import Operation
@@ -52,7 +52,7 @@ SELECT CAST(CASE WHEN NOT {is_answered} THEN '0' WHEN EXISTS (SELECT FROM trypac
     AND (SELECT count(*) FROM trypact_changed) IN ({changed})
     THEN CAST((SELECT count(*) FROM trypact_changed) AS text)
     ELSE 'trypact runs this call again in a transaction of its own' END AS integer)
-FROM {limit_lock_waits}"""
+FROM length({settings})"""
 # The fence's parameters and their types. Confirm and Cancel use the first six.
 _PARAMETERS = ("xid", "branch_id", "action", "kind", "now", "effect", "not_after", "reason")
 _TYPES = dict.fromkeys(_PARAMETERS, "text") | {"now": "bigint", "not_after": "bigint"}
@@ -138,6 +138,6 @@ def _combine(
         fence=(_INSERT if inserts else _UPDATE).format(table=table, done=done, **marks),
         # Only the refusal of a Try is stored.
         changed="0, 1" if operation is Operation.TRY else "1",
-        limit_lock_waits=at_most("lock_timeout", SHORT_LOCK_WAIT_MS),
+        settings=transaction_settings(SHORT_LOCK_WAIT_MS),
     )
     return text, [f"trypact_{name}" for name in names]

@@ -142,6 +142,7 @@ class FenceTable(Generic[HandleT]):
                 rows = transaction.execute(self.sql.select_id, {}).rows
         if not (rows and rows[0][0]):
             with self.transaction(limits, read_committed=True) as transaction:
+                transaction.backend.limit_transaction(limits, transaction.send)
                 transaction.execute(self.sql.mark_cleanup, {"before_us": 0})
                 transaction.execute(self.sql.set_id, {**key_values(MARKER_XID, ""), "reason": new})
                 rows = transaction.execute(self.sql.select_id, {}).rows

@@ -12,7 +12,7 @@ import java.util.List;
 /** Calls the fence's routines, and keeps business code inside of their local transaction. */
 public final class Routines {
   // The oldest version of the routines with which all features of this library work.
-  public static final String VERSION = "6";
+  public static final String VERSION = "7";
 
   @SuppressWarnings("serial")
   public static final class Outdated extends SQLException {
