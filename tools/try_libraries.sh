@@ -17,7 +17,7 @@ project() {
 # Compares a folder of the installed library, and the program's output, with the fence's scripts.
 compare() {
     diff -r "$root/sdk/go/sql" "$1"
-    diff "$root/sdk/trypact/fence/_routines/postgresql.sql" printed.sql
+    diff "$root/sdk/go/sql/postgresql.sql" printed.sql
 }
 
 sources="$(ls "$root"/dist/java/*-sources.jar)"

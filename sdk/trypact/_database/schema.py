@@ -8,14 +8,32 @@ Other changes need their own migration step here. Alembic finds the same differe
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
-from sqlalchemy import Connection, Dialect, MetaData, Table, inspect
+from sqlalchemy import DDL, Connection, Dialect, MetaData, Table, event, inspect
 from sqlalchemy.schema import CreateColumn, CreateIndex, CreateTable
 
 from trypact._database import django
+from trypact._protocol.public_roles import revocation
 from trypact.errors import WrongTable
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
+
+_REVOKE = DDL(revocation(["%(fullname)s"]))  # type: ignore[no-untyped-call]
+# The keys of the tables that `keep_private` has seen.
+_private: set[str] = set()
+
+
+def keep_private(table: Table) -> Table:
+    """Make each creation of a table revoke the privileges of public roles; return the table."""
+    _private.add(table.key)
+    return table
+
+
+# Listens to the class, because a migration of Alembic creates its own Table with the same name.
+@event.listens_for(Table, "after_create")
+def _revoke_after_create(table: Table, connection: Connection, **_: object) -> None:
+    if table.key in _private and connection.dialect.name == "postgresql":
+        connection.execute(_REVOKE.against(table))
 
 
 def create_table(connection: "Connection | BaseDatabaseWrapper", table: Table) -> None:
@@ -42,10 +60,21 @@ def create_table(connection: "Connection | BaseDatabaseWrapper", table: Table) -
 def complete_table(
     table: Table, present: Collection[str], dialect: Dialect, send: Callable[[str], object]
 ) -> None:
-    """Add the columns that are not present, or the whole table if none is. Raises WrongTable."""
-    if not present:
+    """Add the columns that are not present, or the whole table if none is. Raises WrongTable.
+
+    It also revokes the privileges of public roles.
+    """
+    if present:
+        _add_columns(table, present, dialect, send)
+    else:
         send(str(CreateTable(table).compile(dialect=dialect)))
-        return
+    if dialect.name == "postgresql":
+        send(str(_REVOKE.against(table).compile(dialect=dialect)))
+
+
+def _add_columns(
+    table: Table, present: Collection[str], dialect: Dialect, send: Callable[[str], object]
+) -> None:
     name = dialect.identifier_preparer.format_table(table)
     for column in (each for each in table.columns if each.name not in present):
         if not column.nullable and column.server_default is None:

@@ -31,6 +31,7 @@ from sqlalchemy import (
 
 from trypact._database.dialects import backend_of
 from trypact._database.dialects.mysql import BYTES, TABLE_OPTIONS, update_by_primary_key
+from trypact._database.schema import keep_private
 from trypact.outbox._message import (
     CLOSED_STATES,
     GROUP_BYTES_MAX,
@@ -88,7 +89,7 @@ def outbox_table(metadata: MetaData, name: str = "trypact_outbox") -> Table:
     Index(f"{name}_due", table.c.due_at, table.c.seq)
     Index(f"{name}_key", table.c.message_key, table.c.state, table.c.seq)
     Index(f"{name}_age", table.c.state, table.c.updated_at)
-    return table
+    return keep_private(table)
 
 
 class Statements:

@@ -11,6 +11,7 @@ from psycopg import AsyncConnection
 from psycopg.abc import PQGen
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict, make_conninfo
 from psycopg.waiting import wait_async
+from trypact._protocol.public_roles import revocation
 
 from trypact_coordinator.core.errors import JournalUnavailable, RowLocked, StatementRejected
 from trypact_coordinator.journal.clustered.database import (
@@ -26,11 +27,13 @@ from trypact_coordinator.journal.clustered.database import (
     joined,
     reads_from_replica,
 )
-from trypact_coordinator.journal.schema import Upgrade, load_queries
+from trypact_coordinator.journal.schema import Upgrade, load_queries, table_names
 from trypact_coordinator.text import one_line
 
 SQL = {name: query.encode() for name, query in load_queries("postgres").items()}
 SQL = {name: query.replace(b"{lock_lease}", SQL["lock_lease"]) for name, query in SQL.items()}
+# This is no migration, so that a journal gets it at the next start and keeps its schema version.
+REVOKE_PUBLIC_ROLES = revocation(table_names("postgres")).encode()
 
 _CANCEL_TIMEOUT_S = 1.0
 _CONNECT: dict[str, Any] = {

@@ -13,7 +13,7 @@ from trypact_coordinator.journal.clustered.maintenance import (
     in_transaction,
     read_rows,
 )
-from trypact_coordinator.journal.postgres.database import PostgresDatabase
+from trypact_coordinator.journal.postgres.database import REVOKE_PUBLIC_ROLES, PostgresDatabase
 from trypact_coordinator.journal.postgres.writer import acquire_lock, lock_error, require_schema
 from trypact_coordinator.journal.row import Header, StoredRow
 
@@ -35,7 +35,9 @@ async def migrate(url: str) -> schema.MigrationResult:
             raise await lock_error(connection)
         # A migration that waits for a table also blocks the writes of coordinators.
         await connection.run(_TABLE_LOCK_TIMEOUT)
-        return await connection.run_steps(schema.migrate("postgres", database.location))
+        result = await connection.run_steps(schema.migrate("postgres", database.location))
+        await connection.run(REVOKE_PUBLIC_ROLES, None)
+        return result
 
 
 def read(url: str) -> AsyncGenerator[Header | StoredRow, None]:

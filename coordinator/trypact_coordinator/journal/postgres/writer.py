@@ -14,7 +14,11 @@ from trypact_coordinator.core.errors import JournalLocked, JournalUnavailable, R
 from trypact_coordinator.journal.clustered.database import Connection, Database, InvalidRecord, Row
 from trypact_coordinator.journal.clustered.writer import Writer
 from trypact_coordinator.journal.location import Location
-from trypact_coordinator.journal.postgres.database import PostgresConnection, journal_error
+from trypact_coordinator.journal.postgres.database import (
+    REVOKE_PUBLIC_ROLES,
+    PostgresConnection,
+    journal_error,
+)
 from trypact_coordinator.journal.postgres.prepared_statement import PreparedStatement, Value
 from trypact_coordinator.journal.schema import create_or_require_schema
 
@@ -108,6 +112,7 @@ class PostgresWriter(Writer):
         await connection.run_named("acquire_lock", key=_START_KEY)
         await require_schema(connection)
         await connection.run_steps(create_or_require_schema("postgres", self._database.location))
+        await connection.run(REVOKE_PUBLIC_ROLES, None)
         ((identity,),) = await connection.run_named("database_identity")
         yield Location(f"{info.host}:{info.port}/{info.dbname}", identity)
         await connection.run_named("release_lock", key=_START_KEY)

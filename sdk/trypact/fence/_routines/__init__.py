@@ -6,6 +6,8 @@ The scripts beside this module state the rules of `trypact.fence._rules` again, 
 import re
 from importlib.resources import files
 
+from trypact._protocol.public_roles import revocation
+
 DIALECTS = ("postgresql", "mysql")
 FORMATS = ("client", "goose", "plain")
 
@@ -24,6 +26,8 @@ def script(dialect: str, script_format: str = "client") -> str:
             sends several statements at once.
     """
     text = (files(__name__) / f"{dialect}.sql").read_text("ascii")
+    if dialect == "postgresql":
+        text += "\n" + revocation(["trypact_fence"])
     if script_format == "client":
         return text
     if dialect == "mysql":

@@ -26,6 +26,7 @@ from sqlalchemy import (
 
 from trypact._database.dialects import backend_of
 from trypact._database.dialects.mysql import BYTES, TABLE_OPTIONS, by_primary_key
+from trypact._database.schema import keep_private
 from trypact.fence._inspection import CHECKED
 from trypact.fence._rules import FenceRow, Status
 
@@ -54,7 +55,7 @@ def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
     """
     schema, _, name = name.rpartition(".")
     listed = ", ".join(f"'{status}'" for status in Status)
-    return Table(
+    table = Table(
         name,
         metadata,
         Column("xid", String(128), primary_key=True),
@@ -72,6 +73,7 @@ def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
         schema=schema or None,
         **TABLE_OPTIONS,
     )
+    return keep_private(table)
 
 
 class Statements:
