@@ -30,7 +30,6 @@ INTERNAL = {
         "run_in_one_round_trip"
     ),
     "TransactionFailed": "args",
-    "UnreadableMessage": "spare_id",
     "WireEnum": "number wire",
 }
 

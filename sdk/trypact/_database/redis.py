@@ -1,11 +1,12 @@
-"""The errors of Redis, and the wait for its replicas, for the fence and for Redis Streams.
+"""The errors of Redis and the conditions of a durable write, for the fence and for Redis Streams.
 
 Redis replies to a write before it replicates the write. WAIT blocks until replicas have received
 the earlier writes of its own connection. A duplicate request that finds its result stored must
 therefore write the result again, or else WAIT would not cover it.
 """
 
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import redis
 from redis import asyncio, exceptions
@@ -54,6 +55,44 @@ def require_cluster_support() -> None:
             f"a RedisCluster of redis-py {redis.__version__} interrupts the commands for all nodes "
             f"when one fails; upgrade to redis-py {_CLUSTER_VERSION_MIN} or newer"
         )
+
+
+def durability_problem(info: Mapping[str, Any] | Exception, *, is_declared: bool) -> str:
+    """Return why a server can lose a write that it has acknowledged; "" if it cannot.
+
+    Replicas do not replace the append-only file: a primary that restarts empty before a failover
+    empties them too.
+
+    Args:
+        info: the reply to INFO, or the error of a server that denies this command. CONFIG GET
+            would also show `appendfsync`, but most hosted servers deny it.
+        is_declared: whether the user has declared that the server is durable.
+
+    Raises `info` if it is an outage.
+    """
+    if isinstance(info, Exception):
+        if is_server_error(info):
+            raise info
+        info = {}
+    policy = info.get("maxmemory_policy", "")
+    # The policies `volatile-*` evict only keys that expire, which rows and streams do not.
+    if policy.startswith("allkeys") and info.get("maxmemory") != 0:
+        return (
+            f"Redis has the maxmemory-policy {policy}, so it deletes acknowledged writes when its "
+            "memory is full; set maxmemory-policy to noeviction"
+        )
+    if is_declared or (policy and info.get("aof_enabled")):
+        return ""
+    if not policy or "aof_enabled" not in info:
+        return (
+            "Redis hides its settings appendonly and maxmemory-policy; allow the command INFO, or "
+            "pass durable=True if the server keeps all writes in a crash and evicts no keys"
+        )
+    return (
+        "Redis has no append-only file, so a crash would lose acknowledged writes; set appendonly "
+        "to yes and appendfsync to always, or pass durable=True if the server keeps its writes in "
+        "another way"
+    )
 
 
 def block_s(client: _Client) -> float:

@@ -13,7 +13,6 @@ a failover of one node cannot separate the two. A marker is a sorted set with th
 
 import itertools
 import json
-import logging
 import re
 import zlib
 from base64 import b64decode, b64encode
@@ -21,6 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any, Final, NoReturn, TypeVar
+from weakref import WeakSet
 
 from redis import Redis, RedisCluster, exceptions
 from redis.client import Pipeline
@@ -34,6 +34,7 @@ from trypact._database.errors import ErrorClass
 from trypact._database.redis import (
     PRIMARY_ERRORS,
     Replicas,
+    durability_problem,
     is_server_error,
     require_cluster_support,
 )
@@ -52,9 +53,7 @@ from trypact.fence._inspection import (
     selected_rows,
 )
 from trypact.fence._rules import Claim, FenceRow, Key, Row
-from trypact.fence._store import Work
-
-logger = logging.getLogger("trypact.fence")
+from trypact.fence._store import UnsupportedDatabase, Work
 
 ResultT = TypeVar("ResultT")
 # The value of a key, as text if the client decodes replies; None for a missing key.
@@ -97,6 +96,9 @@ class RedisFence(Fence[Pipeline]):
     `multi`, a call of `execute` and a write in `redis.pipeline()` raise ParticipantError, since
     they could not be rolled back.
 
+    The fence refuses a server that can lose its rows: one without an append-only file, or with a
+    `maxmemory-policy` that evicts any key. Its first use then raises ValueError.
+
     Args:
         client: a `Redis`, a Sentinel's master or a `RedisCluster`.
         prefix: the prefix of all keys of the fence.
@@ -106,6 +108,8 @@ class RedisFence(Fence[Pipeline]):
         replicas: the number of replicas that must have received a row before its call is answered,
             at most 100. With fewer after 2 s, the call raises FenceUnavailable and is retried.
             With 0, a failover can lose a Try that has succeeded.
+        durable: declares that the server keeps its writes in a crash, although it has no
+            append-only file or hides its settings.
         now: returns microseconds since 1970-01-01T00:00Z.
 
     Raises:
@@ -124,6 +128,7 @@ class RedisFence(Fence[Pipeline]):
         prefix: str = "trypact:fence",
         hash_tag: str | Callable[[str, str], str] = "trypact",
         replicas: int = 0,
+        durable: bool = False,
         now: Callable[[], int] = now_us,
     ) -> None:
         if not isinstance(client, Redis | RedisCluster) or isinstance(client, _PIPELINES):
@@ -136,11 +141,12 @@ class RedisFence(Fence[Pipeline]):
             if isinstance(client, RedisCluster)
             else _Server(client, prefix),
             Replicas(client, replicas),
+            _DurabilityCheck(is_declared=durable),
         )
         super().__init__(self._database, now=now)
 
     def create_tables(self) -> None:
-        """Log a warning unless Redis persists writes. The fence needs no tables."""
+        """Raise ValueError if Redis can lose writes. The fence needs no tables."""
         self._database.check_durability()
 
     @contextmanager
@@ -473,12 +479,36 @@ class _SecondPipeline(Pipeline):
         return self._first.pipeline(transaction, shard_hint)
 
 
+class _DurabilityCheck:
+    """Checks the settings of each primary before its first use."""
+
+    def __init__(self, *, is_declared: bool) -> None:
+        self._is_declared = is_declared
+        self._passed: WeakSet[Redis] = WeakSet()
+
+    def require(self, primary: Redis) -> None:
+        """Raise UnsupportedDatabase if a primary can lose writes, and the errors of an outage."""
+        if primary in self._passed:
+            return
+        info: Any
+        try:
+            info = primary.info()
+        except exceptions.ResponseError as error:
+            info = error
+        if problem := durability_problem(info, is_declared=self._is_declared):
+            raise UnsupportedDatabase(problem)
+        self._passed.add(primary)
+
+
 class _Database:
     """The `RowStore` of a Redis database."""
 
-    def __init__(self, place: _Server | _Cluster, replicas: Replicas) -> None:
+    def __init__(
+        self, place: _Server | _Cluster, replicas: Replicas, durability: _DurabilityCheck
+    ) -> None:
         self._place = place
         self._replicas = replicas
+        self._durability = durability
         # Filled by the first pipeline.
         self._read_commands: set[str] = set()
 
@@ -487,16 +517,9 @@ class _Database:
         errors = []
         for primary in primaries:
             try:
-                persistence = primary.info("persistence")
+                self._durability.require(primary)
             except PRIMARY_ERRORS as error:
                 errors.append(error)
-                continue
-            if not int(persistence.get("aof_enabled", 0)):
-                logger.warning(
-                    "Redis has no append-only file, so a crash can lose acknowledged writes and "
-                    "fence rows; set appendonly to yes and appendfsync to always"
-                )
-                return
         # A participant must be able to start while one node of its cluster is down.
         if len(errors) == len(primaries):
             raise errors[0]
@@ -507,12 +530,12 @@ class _Database:
     ) -> Iterator["_Transaction"]:
         # Redis has no locks to wait for.
         with self._pipeline() as pipeline:
-            yield _Transaction(pipeline, self._replicas)
+            yield _Transaction(pipeline, self._replicas, self._durability)
 
     def join(self, handle: Pipeline) -> "_Transaction":
         if not isinstance(handle, _Pipeline):
             raise TypeError("handle must be the pipeline from `fence.transaction()`")
-        return _Transaction(handle, self._replicas)
+        return _Transaction(handle, self._replicas, self._durability)
 
     def classify_error(self, error: Exception) -> ErrorClass:
         # WatchError is also raised if the connection was lost at EXEC. The row shows the outcome
@@ -568,6 +591,7 @@ class _Database:
         key = self._place.marker(0).removesuffix("cleaned") + "identity"
         with self._following_primaries():
             primary = self._place.primary(key)
+            self._durability.require(primary)
             # A server without free memory rejects even a write that would change nothing.
             if not primary.exists(key):
                 primary.setnx(key, new)
@@ -631,9 +655,12 @@ class _Database:
 class _Transaction:
     """A `LocalTransaction` whose pipeline keeps changed rows until EXEC."""
 
-    def __init__(self, pipeline: _Pipeline, replicas: Replicas) -> None:
+    def __init__(
+        self, pipeline: _Pipeline, replicas: Replicas, durability: _DurabilityCheck
+    ) -> None:
         self.handle = pipeline
         self._replicas = replicas
+        self._durability = durability
         self._subject = "the transaction"
 
     def claim(self, calls: Sequence[IncomingCall], now_us: int) -> list[Claim]:
@@ -693,6 +720,7 @@ class _Transaction:
             if pipeline.explicit_transaction:
                 raise ParticipantError("the fence row must be read before multi() is called")
             name = pipeline.place.key(key)
+            self._durability.require(pipeline.place.primary(name))
             pipeline.watch(name)  # type: ignore[no-untyped-call]
             pipeline.rows[key] = _decode(pipeline.get(name))
         if stored := pipeline.rows[key]:

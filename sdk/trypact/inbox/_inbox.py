@@ -265,8 +265,6 @@ class Inbox:
                 # After DEAD, the consumer would copy it into the row of the other message.
                 return _RecordedState(State.DONE, changed=False)
             if isinstance(message, UnreadableMessage):
-                if inserted.changed != 1 and (spare_id := message.spare_id):
-                    yield Query(self._sql.insert(dialect), values | {"message_id": spare_id})
                 return _RecordedState(State.DEAD, changed=False)
             if inserted.changed == 1:
                 return _RecordedState(first, changed=True)

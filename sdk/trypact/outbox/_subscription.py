@@ -66,12 +66,9 @@ class UnreadableMessage(Message):
 
     Attributes:
         reason: the record's position, and why it cannot be read.
-        spare_id: replaces an `id` that is already in use, if the record is known not to be a
-            duplicate.
     """
 
     reason: str
-    spare_id: str
 
     def read(self, as_type: Any = Any) -> NoReturn:
         """Raise InvalidRequest with the reason."""
@@ -107,12 +104,10 @@ class Subscription:
         names: Mapping[str, str] = HEADERS,
         *,
         error: Exception | None = None,
-        is_new: bool = False,
     ) -> Message:
         """Return the message of a record, or an `UnreadableMessage`.
 
-        `error` is set if the broker's client could read only a part of the record, and `is_new` for
-        the first delivery of a record without a position.
+        `error` is set if the broker's client could read only a part of the record.
         """
         fields = {name: as_text(record.headers.get(header, b"")) for name, header in names.items()}
         own_id, at, found_id = fields.pop("id", ""), fields.pop("created_at", ""), ""
@@ -128,18 +123,19 @@ class Subscription:
             except TrypactError as invalid:
                 error = invalid
         fields = {name: _valid_or_hash(name, value) for name, value in fields.items()}
-        # The body is included, because a producer can choose a part of the position.
-        identity = (record.position or sorted(record.headers.items()), record.topic, record.body)
+        # Without a position, a redelivery looks like a second record with the same content, so each
+        # delivery is stored. The body is included, because a producer can choose a part of the
+        # position.
+        identity = (record.position or new_xid(), record.topic, record.body)
         fields["id"] = found_id or f"unreadable-{_hash(identity)}"
         message = UnreadableMessage(created_at=created_at, **fields)
-        spare_id = f"unreadable-{_hash(new_xid())}" if is_new and not found_id else ""
         # The values of headers can be secrets.
         place = f"record of {record.position or record.topic}, headers {list(record.headers)}"
         # A later delivery with a valid id is not recognised as a duplicate of this row.
         advice = "" if found_id else "; either retry it or rewind the consumer, not both"
         reason = shorten(f"{shorten(str(error), 500)}{advice} ({place})")
         logger.error("message %s cannot be read: %s", message.id, reason)
-        return set_unchecked(message, payload=record.body, reason=reason, spare_id=spare_id)
+        return set_unchecked(message, payload=record.body, reason=reason)
 
     def _find_id(self, record: Record, own_id: str) -> str:
         try:

@@ -1,7 +1,6 @@
 """`RedisFence`: optimistic locking and durability."""
 
 import contextlib
-import logging
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -274,14 +273,10 @@ def test_redis_fence_stores_binary_results_with_decoding_client(
 
 
 @pytest.mark.redis
-def test_redis_fence_raises_unavailable_when_server_is_unreachable(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    server = RedisServer(appendonly="no")
+def test_redis_fence_raises_unavailable_when_server_is_unreachable() -> None:
+    server = RedisServer()
     client = redis.Redis.from_url(server.fence_url, retry=None)
-    with caplog.at_level(logging.WARNING):
-        shop = Shop(RedisStock(client))
-    assert "has no append-only file" in caplog.text
+    shop = Shop(RedisStock(client))
     server.kill()
 
     with pytest.raises(FenceUnavailable):

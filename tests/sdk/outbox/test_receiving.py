@@ -20,6 +20,7 @@ from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisClusterException, ResponseError
 from sqlalchemy import Connection
 from trypact._database.redis import BLOCK_S_MAX
+from trypact.errors import InvalidRequest
 from trypact.fence import sqlite_engine
 from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.outbox import (
@@ -175,7 +176,7 @@ async def test_redis_consumer_continues_after_the_server_lost_its_data(
 
     async def publish(number: int) -> None:
         async with Redis.from_url(server.url) as client:
-            await RedisPublisher(client).publish([Message(TOPIC, number)])
+            await RedisPublisher(client, durable=True).publish([Message(TOPIC, number)])
 
     def handle(message: Message, connection: Connection) -> None:
         done.append(message.read())
@@ -370,6 +371,25 @@ async def test_rabbitmq_publisher_fails_without_confirmation(
         (result,) = await RabbitPublisher(exchange).publish([Message(TOPIC)])
     assert isinstance(result, Failed)
     assert result.reason.startswith(reason)
+
+
+async def test_rabbitmq_clients_refuse_only_what_a_restart_would_delete_by_accident(
+    rabbitmq_server: RabbitMqServer,
+) -> None:
+    async with await aio_pika.connect_robust(rabbitmq_server.url) as connection:
+        channel = await connection.channel()
+        with pytest.raises(InvalidRequest, match="exchange 'transient' is not durable"):
+            RabbitPublisher(await channel.declare_exchange("transient", "topic"))
+        with pytest.raises(InvalidRequest, match="queue 'transient' is not durable"):
+            RabbitSubscription(await channel.declare_queue("transient"))
+
+        await channel.declare_queue("existing", durable=True)
+        other = await connection.channel()
+        RabbitPublisher(other.default_exchange)
+        RabbitPublisher(await other.get_exchange("amq.topic"))
+        RabbitSubscription(await other.get_queue("existing"))
+        RabbitSubscription(await other.declare_queue(exclusive=True))
+        RabbitSubscription(await other.declare_queue("temporary", auto_delete=True))
 
 
 async def test_redis_clients_reject_invalid_arguments(

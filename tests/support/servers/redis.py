@@ -148,7 +148,7 @@ class RedisSentinel(_Replicated):
 
     def __init__(self, down_after_ms: int = 600_000) -> None:
         self.primary = RedisServer()
-        self.replica = RedisServer(replicaof=f"127.0.0.1 {self.primary.port}", appendonly="no")
+        self.replica = RedisServer(replicaof=f"127.0.0.1 {self.primary.port}")
         self.wait_for_replica()
         self._sentinel = _Sentinel(primary=str(self.primary.port), down_after_ms=str(down_after_ms))
         self.servers = [self.primary, self.replica, self._sentinel]

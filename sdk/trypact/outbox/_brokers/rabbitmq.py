@@ -104,6 +104,8 @@ class RabbitPublisher:
         exchange: a durable topic exchange of aio-pika.
         timeout: seconds to wait for the confirmation of a message.
 
+    Raises InvalidRequest if the exchange was declared without `durable=True`.
+
         >>> from trypact.outbox import connect_rabbitmq
         >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
         ...     channel = await connection.channel()
@@ -116,6 +118,7 @@ class RabbitPublisher:
 
     def __init__(self, exchange: "AbstractExchange", *, timeout: float = 10.0) -> None:
         require_number("timeout", timeout, 0, _DAY_S, "seconds")
+        _require_durable("exchange", exchange)
         self._exchange = exchange
         self._timeout = timeout
 
@@ -152,6 +155,19 @@ class RabbitPublisher:
         )
 
 
+def _require_durable(kind: str, declared: Any) -> None:
+    """Raise InvalidRequest for a queue or an exchange that a restart of RabbitMQ would delete.
+
+    aio-pika declares both so by default. A passive declaration does not reveal the flag, the
+    default exchange has no name, and `auto_delete` shows that the loss is intended.
+    """
+    if declared.name and not (declared.durable or declared.passive or declared.auto_delete):
+        raise InvalidRequest(
+            f"the {kind} {declared.name!r} is not durable, so a restart of RabbitMQ would lose "
+            "messages; declare it with durable=True"
+        )
+
+
 @contextlib.contextmanager
 def _lost_connection_as_error() -> Iterator[None]:
     """Raise ConnectionError where aio-pika cancels a wait because the server does not answer."""
@@ -182,6 +198,9 @@ class RabbitSubscription(Subscription):
         idle: seconds after which an unacknowledged message returns to the queue.
         message_id: returns the id of a `Record` from another producer, or None for the default.
 
+    Raises InvalidRequest if the queue was declared without `durable=True`, unless it is exclusive
+    or deletes itself.
+
         >>> from trypact.outbox import connect_rabbitmq
         >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
         ...     channel = await connection.channel()
@@ -200,6 +219,8 @@ class RabbitSubscription(Subscription):
         self, queue: "AbstractQueue", *, idle: float = 60.0, message_id: IdFunction | None = None
     ) -> None:
         require_number("idle", idle, 0, _DAY_S, "seconds")
+        if not queue.exclusive:
+            _require_durable("queue", queue)
         super().__init__(queue.name, message_id)
         self._queue = queue
         self._idle = idle
@@ -228,7 +249,7 @@ class RabbitSubscription(Subscription):
         headers = {name: value for name, value in received.headers.items() if name not in _COUNTERS}
         headers |= {f"amqp.{name}": getattr(received, name) for name in _PROPERTIES}
         record = Record(received.routing_key or self._queue.name, received.body, as_bytes(headers))
-        message = self._message_of(record, _HEADERS, is_new=not received.redelivered)
+        message = self._message_of(record, _HEADERS)
         return Delivery(message, bool(received.redelivered), ack)
 
     async def _return(self, received: "AbstractIncomingMessage") -> None:

@@ -1,7 +1,4 @@
-"""Publisher and subscription for Redis Streams. Needs the extra `redis`.
-
-Entries survive a crash of the Redis server only with `appendonly yes` and `appendfsync always`.
-"""
+"""Publisher and subscription for Redis Streams. Needs the extra `redis`."""
 
 import asyncio
 import json
@@ -15,7 +12,7 @@ from redis.exceptions import AuthenticationError, AuthorizationError, ResponseEr
 
 from trypact._clock import now_us
 from trypact._database.outage_log import OutageLog
-from trypact._database.redis import Replicas, block_s, is_server_error
+from trypact._database.redis import Replicas, block_s, durability_problem, is_server_error
 from trypact._validation import require_number
 from trypact.errors import InvalidRequest
 from trypact.outbox._brokers.redis_routing import Command, router_of
@@ -79,6 +76,10 @@ def stream_of(topic: str, prefix: str = "trypact:") -> str:
 class RedisPublisher:
     """Adds each message once to the stream of its topic.
 
+    The publisher refuses a server that can lose entries: one without an append-only file, or with a
+    `maxmemory-policy` that evicts any key. The result then names the setting, and is `Unknown`, so
+    that the messages wait in the outbox.
+
     Args:
         redis: a `redis.asyncio` client: a `Redis`, a Sentinel's master or a `RedisCluster`.
         prefix: the prefix of all keys in Redis.
@@ -88,6 +89,8 @@ class RedisPublisher:
             all its groups have acknowledged the entry; None keeps entries for ever.
         replicas: the number of replicas that must have received an entry before it is `Delivered`,
             at most 100. With 0, a failover can lose delivered messages.
+        durable: declares that the server keeps its writes in a crash, although it has no
+            append-only file or hides its settings.
 
         >>> from redis.asyncio import Redis
         >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
@@ -103,6 +106,7 @@ class RedisPublisher:
         duplicate_window: int = DAY_S,
         retention: float | None = 7 * DAY_S,
         replicas: int = 0,
+        durable: bool = False,
     ) -> None:
         self._router = router_of(redis)
         require_number("duplicate_window", duplicate_window, 1, 366 * DAY_S, "seconds")
@@ -112,6 +116,8 @@ class RedisPublisher:
         self._prefix = prefix
         self._retention = retention
         self._duplicate_window = duplicate_window
+        self._is_declared_durable = durable
+        self._durable_slots: set[int] = set()
         # By stream, as of its last message.
         self._lags_ms: dict[str, int] = {}
 
@@ -144,6 +150,8 @@ class RedisPublisher:
         if self._replicas.wait:
             commands.append(self._replicas.wait)
         try:
+            if problem := await self._durability_problem(key):
+                return [Unknown(problem)] * len(messages)
             replies = await self._router.pipeline(key, commands)
         except Exception as error:
             if not is_server_error(error):
@@ -161,6 +169,17 @@ class RedisPublisher:
             elif not any(isinstance(reply, Exception) for reply in added):
                 logger.warning("%s cannot be trimmed: %s", stream, lag_ms)
         return [_error_result(reply) if isinstance(reply, Exception) else stored for reply in added]
+
+    async def _durability_problem(self, key: str) -> str:
+        """Check the primary of a key until it has passed once. Raises the errors of an outage."""
+        slot = self._router.slot(key)
+        if slot in self._durable_slots:
+            return ""
+        (info,) = await self._router.pipeline(key, [("INFO",)])
+        problem = durability_problem(info, is_declared=self._is_declared_durable)
+        if not problem:
+            self._durable_slots.add(slot)
+        return problem
 
     def _add_command(self, message: Message) -> Command:
         stream = self._stream(message)

@@ -14,7 +14,7 @@ from trypact._protocol.limits import PAYLOAD_BYTES_MAX
 from trypact.fence import sqlite_engine
 from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.inbox._cli import inbox as inbox_command
-from trypact.outbox import Message, Record
+from trypact.outbox import Message, RabbitSubscription, Record
 
 from tests.sdk.outbox.brokers.destinations import BROKERS, TOPIC, WAIT_S_MAX, Broker
 from tests.support.waiting import wait_until
@@ -118,12 +118,13 @@ async def test_foreign_records_are_handled_or_dead(destination: Broker, tmp_path
     assert sorted(warehouse.handled) == sorted(good + bad)
 
 
-async def test_unreadable_record_is_stored_once_despite_database_error_and_lost_ack(
+async def test_unreadable_record_is_stored_despite_database_error_and_lost_ack(
     destination: Broker, tmp_path: Path
 ) -> None:
     warehouse = Warehouse(tmp_path)
     await destination.produce(b"no id", {})
-    deliveries: Any = aiter(destination.subscription(idle=0.2))
+    subscription = destination.subscription(idle=0.2)
+    deliveries: Any = aiter(subscription)
 
     async with contextlib.aclosing(deliveries), asyncio.timeout(WAIT_S_MAX):
         warehouse.rename_table("trypact_inbox", "away")
@@ -134,8 +135,26 @@ async def test_unreadable_record_is_stored_once_despite_database_error_and_lost_
         await warehouse.consumer.handle(Delivery(second.message, second.redelivered, on_ack=None))
         await warehouse.consumer.handle(await anext(deliveries))
 
-    assert [(row.message_id, row.payload) for row in warehouse.dead()] == [
-        (first.message.id, b"no id")
-    ]
+    # On RabbitMQ, the last delivery might be another record.
+    copies = 2 if isinstance(subscription, RabbitSubscription) else 1
+    assert [row.payload for row in warehouse.dead()] == [b"no id"] * copies
     assert "either retry it or rewind the consumer, not both" in warehouse.dead()[0].last_error
     assert warehouse.handled == []
+
+
+async def test_equal_unreadable_records_are_both_stored_when_they_are_redelivered(
+    destination: Broker, tmp_path: Path
+) -> None:
+    warehouse = Warehouse(tmp_path)
+    for _ in range(2):
+        await destination.produce(b"equal", {})
+    deliveries: Any = aiter(destination.subscription(idle=0.2))
+    stored = 0
+
+    async with contextlib.aclosing(deliveries), asyncio.timeout(WAIT_S_MAX):
+        while stored < 2:
+            if (delivery := await anext(deliveries)).redelivered:
+                await warehouse.consumer.handle(delivery)
+                stored += 1
+
+    assert [row.payload for row in warehouse.dead()] == [b"equal", b"equal"]
