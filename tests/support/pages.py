@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from tests.support.repository import ROOT, read, texts
+from tests.support.repository import ROOT, texts
 
 
 @dataclass(frozen=True)
@@ -29,11 +29,15 @@ def sections(page: str) -> dict[str, list[Block]]:
     return found
 
 
-def library_documentation(language: str) -> str:
-    """Return the README of the library for a language, followed by its guides."""
-    guides = [page.text for page in texts(".md") if page.path.startswith(f"docs/{language}/")]
-    assert guides, f"docs/{language} has no pages"
-    return "\n".join([read(f"sdk/{language}/README.md").text, *guides])
+def library_documentation(language: str) -> list[tuple[str, str]]:
+    """Return the page and the text of each code block in a language: "go", "java" or "ts"."""
+    return [
+        (page.path, block.text)
+        for page in texts(".md")
+        for blocks in sections(page.path).values()
+        for block in blocks
+        if block.language == language
+    ]
 
 
 def files(blocks: list[Block]) -> dict[str, str]:

@@ -14,7 +14,6 @@ from tests.support.language_services import (
     install_fence,
     run_tool,
 )
-from tests.support.pages import library_documentation
 from tests.support.servers.process import (
     BIN,
     OutputNotFound,
@@ -108,14 +107,3 @@ def test_java_participant_names_the_remedy_when_jackson_is_too_old() -> None:
 
     with pytest.raises(OutputNotFound, match=r"needs Jackson 2.15 or later, but .* 2.13.5"):
         Service([java, *options, "http://unused", "1"], "")
-
-
-@pytest.mark.reads_repository
-def test_java_documentation_quotes_code_that_runs() -> None:
-    projects = (wallet.LIBRARY, wallet.EXAMPLE, wallet.EXAMPLE / "shop", wallet.EXAMPLE / "dubbo")
-    files = [file for project in projects for file in project.glob("src/**/*.java")]
-    code = " ".join(" ".join(file.read_text() for file in files).split())
-    snippets = re.findall(r"```java\n(.*?)```", library_documentation("java"), re.DOTALL)
-
-    assert snippets
-    assert [one for one in snippets if " ".join(one.split()) not in code] == []

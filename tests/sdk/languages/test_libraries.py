@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,7 +11,6 @@ from tests.sdk.languages.builds import (
     GO_EXAMPLE,
     GO_LIBRARY,
     GO_ORDERS,
-    GO_RECIPES,
     JEST_PROJECT,
     TS_EXAMPLE,
     TS_LIBRARY,
@@ -31,7 +29,6 @@ from tests.support.language_services import (
     install_fence,
     run_tool,
 )
-from tests.support.pages import library_documentation
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, free_address, start_coordinator
 from tests.support.servers.programs import require
@@ -159,42 +156,6 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
             refused={"show": "hamlet", "count": 501},
             probe="/shows/hamlet",
         )
-
-
-@pytest.mark.reads_repository
-@pytest.mark.parametrize(
-    ("library", "programs"),
-    [
-        (
-            GO_LIBRARY,
-            [
-                GO_EXAMPLE / "main.go",
-                *GO_ORDERS.glob("*.go"),
-                GO_LIBRARY / "example_test.go",
-                GO_LIBRARY / "integration" / "databases_test.go",
-                *GO_RECIPES.glob("*.go"),
-            ],
-        ),
-        (
-            TS_LIBRARY,
-            [
-                TS_EXAMPLE / "seats.ts",
-                *TS_ORDERS.glob("*.ts"),
-                *TS_LIBRARY.glob("test/*ts"),
-                *TS_RECIPES.glob("*.ts"),
-            ],
-        ),
-    ],
-    ids=["go", "typescript"],
-)
-def test_documentation_shows_only_compiled_code(library: Path, programs: list[Path]) -> None:
-    # test_installs.py runs the block that begins with its file's name.
-    pattern = r"(?ms)^```(?:go|ts)\n(?!// src/)(.*?)^```"
-    blocks = re.findall(pattern, library_documentation(library.name))
-    code = " ".join(word for program in programs for word in program.read_text().split())
-
-    assert blocks
-    assert [block for block in blocks if " ".join(block.split()) not in code] == []
 
 
 @pytest.mark.reads_repository

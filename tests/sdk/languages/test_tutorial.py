@@ -116,13 +116,3 @@ def test_spring_shop_drops_the_transaction_and_keeps_its_timeout_when_redirected
 
     assert has_transaction == {"/debits": True, "/login": False}
     assert "TimeoutException" in (tmp_path / "storage.log").read_text()
-
-
-@pytest.mark.reads_repository
-def test_tutorials_quote_the_java_examples() -> None:
-    quoted = [block.text for block in THREE_LANGUAGES + SPRING if block.language == "java"]
-    sources = wallet.EXAMPLE.glob("**/src/**/*.java")
-    code = " ".join(word for source in sources for word in source.read_text().split())
-
-    assert quoted
-    assert [text for text in quoted if " ".join(text.split()) not in code] == []

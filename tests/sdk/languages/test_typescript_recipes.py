@@ -486,7 +486,7 @@ def test_guide_shows_each_listener_of_the_tested_recipes() -> None:
 def test_each_shown_pg_pool_has_error_listeners_or_belongs_to_a_participant() -> None:
     examples = (*TS_EXAMPLE.glob("*.ts"), *TS_EXAMPLE.glob("*/*.ts"))
     shown = {str(file): file.read_text() for file in examples}
-    shown["documentation"] = library_documentation("typescript")
+    shown["documentation"] = "\n".join(text for _, text in library_documentation("ts"))
     for place, text in shown.items():
         for name in re.findall(r"(\w+) = new pg\.Pool", text):
             has_listeners = all(f'{name}.on("{event}"' in text for event in ("error", "connect"))

@@ -5,12 +5,15 @@ import re
 import pytest
 
 from tests.support.commands import command_error, make_targets, shell_commands, usage_error
+from tests.support.pages import library_documentation
 from tests.support.repository import ROOT, Source, files, read, texts
 
 pytestmark = pytest.mark.reads_repository
 
 # Entry pages of the repository.
 ENTRY_PAGES = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "docs/README.md")
+# A path from the repository's root, without the full stop of its sentence.
+_CITED_PAGE = re.compile(r"(?<![\w/.-])(?P<path>docs/[\w/.-]*\w)(#(?P<anchor>[\w-]+))?")
 
 
 def pages() -> tuple[Source, ...]:
@@ -41,6 +44,63 @@ def test_no_text_installs_trypact_from_a_registry() -> None:
 
     assert found == []
     assert all(map(by_name.search, ["`trypact[nats]`", "npm i trypact", "pip install -U trypact"]))
+
+
+@pytest.mark.parametrize("language", ["go", "java", "ts"])
+def test_pages_quote_only_code_that_is_compiled(language: str) -> None:
+    sources = texts(".ts", ".mts", ".cts") if language == "ts" else texts(f".{language}")
+    code = " ".join(word for source in sources for word in source.text.split())
+    blocks = library_documentation(language)
+    unknown = [
+        f"{page}: {paragraph}"
+        for page, text in blocks
+        # test_installs.py runs the block that begins with its file's name.
+        if not text.startswith("// src/")
+        for paragraph in text.split("\n\n")
+        if " ".join(paragraph.split()) not in code
+    ]
+
+    assert blocks
+    assert unknown == []
+
+
+def missing_pages(text: str) -> list[str]:
+    """Return the paths under docs/ in a text whose file or heading does not exist."""
+    return [
+        cited[0]
+        for cited in _CITED_PAGE.finditer(text)
+        if not _exists(cited["path"], cited["anchor"])
+    ]
+
+
+def _exists(path: str, anchor: str | None) -> bool:
+    if re.fullmatch(r"docs/decisions/\d{4}", path):
+        return any(ROOT.glob(f"{path}-*.md"))
+    if anchor and (ROOT / path).is_file():
+        headings = re.findall(r"(?m)^#+ (.*)", read(path).text)
+        return anchor in [
+            re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") for each in headings
+        ]
+    return (ROOT / path).exists()
+
+
+def test_code_cites_only_pages_and_headings_that_exist() -> None:
+    # The site's build checks the links of pages, and a test fails if it reads a missing page.
+    paths = [path for path in files() if not path.startswith(("docs/", "tests/"))]
+    missing = [
+        f"{path}: {cited}"
+        for path in paths
+        for cited in missing_pages((ROOT / path).read_text(errors="ignore"))
+    ]
+
+    assert missing == []
+
+
+def test_citation_check_reports_missing_pages_and_headings() -> None:
+    wrong = ["docs/nothing.md", "docs/how-to/secure.md#nothing", "docs/decisions/9999"]
+    right = "docs/how-to/secure.md#tls, docs/how-to/deploy.md. https://example.com/docs/other.md"
+
+    assert missing_pages(f"{' '.join(wrong)} {right}") == wrong
 
 
 def shared_values(pattern: str, *sources: Source) -> list[str]:
