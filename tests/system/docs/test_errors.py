@@ -1,6 +1,7 @@
 """The help for errors matches the real codes, statuses and messages."""
 
 import pkgutil
+import re
 from collections.abc import AsyncIterator, Iterator
 from importlib import import_module
 from typing import Any
@@ -32,7 +33,7 @@ from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.transport import wire
 
 from tests.support.harness import MESSAGE, Harness, branch, refused, run_harness
-from tests.support.repository import ROOT
+from tests.support.repository import ROOT, texts
 
 TRYING = BranchOutcome("reserve", Kind.TCC, "inventory.reserve", BranchState.TRYING)
 UNDECIDED = Outcome("order-17", "order", State.TRYING, Decision.UNDECIDED, branches=(TRYING,))
@@ -89,6 +90,15 @@ def fence_refusals() -> dict[str, set[str]]:
     return messages
 
 
+def library_refusals() -> set[str]:
+    """Return the codes in the sources of the four libraries that begin a refusal's reason."""
+    code = re.compile(r"""(?:Refuse\(|[rR]eason\W+(?:fmt.Sprintf\()?)["`]([A-Z_]{5,})[:"]""")
+    folders = ("sdk/trypact/_participant/", "sdk/typescript/src/", "sdk/java/src/main/")
+    sources = [one for one in texts(".py", ".ts", ".java") if one.path.startswith(folders)]
+    sources += [one for one in texts(".go") if re.fullmatch(r"sdk/go/\w+(?<!_test)\.go", one.path)]
+    return {found for source in sources for found in code.findall(source.text)}
+
+
 def example(reason: str) -> str:
     return entries()[reason].paragraphs["Example"].strip("“”")
 
@@ -107,6 +117,7 @@ STATUSES = {
 }
 
 
+@pytest.mark.reads_repository
 def test_error_codes_have_help() -> None:
     for module in pkgutil.walk_packages(trypact_coordinator.__path__, "trypact_coordinator."):
         if not module.name.endswith("__main__"):
@@ -116,7 +127,7 @@ def test_error_codes_have_help() -> None:
     reasons = set(STATUSES)
 
     assert {JournalError.reason, "INTERNAL"} < reasons
-    others = {"HANDLER_FAILED", *SERVICE_ERRORS, *fence_refusals()}
+    others = {"HANDLER_FAILED", *SERVICE_ERRORS, *fence_refusals(), *library_refusals()}
     assert reasons | others == set(entries())
 
 
