@@ -205,9 +205,17 @@ func (c *Client) oneShot(ctx context.Context, caller, query string, request Requ
 //
 // If it is too late, Cancel returns a [RequestRefusedError] with the code ALREADY_CONFIRMED, or with
 // PIVOT_SENT if only the pivot's answer can decide. The code is NOT_ALLOWED for the transaction of
-// another owner.
+// another owner. If the order continues in a later [Client.Attempt] of its key, the error has the xid
+// of that attempt, and the code ALREADY_CONFIRMED or NOT_DECIDED.
 func (c *Client) Cancel(ctx context.Context, xid, reason string) (*Outcome, error) {
-	return c.outcome(ctx, http.MethodPost, xid, "/rollback", map[string]any{"reason": shorten(reason)})
+	outcome, err := c.outcome(ctx, http.MethodPost, xid, "/rollback", map[string]any{"reason": shorten(reason)})
+	if err != nil {
+		return nil, err
+	}
+	if err := c.rejectLaterAttempt(ctx, xid); err != nil {
+		return nil, err
+	}
+	return outcome, nil
 }
 
 // CancelDelivery cancels a message or notice that has a Delay. It returns true if the delivery will
@@ -230,65 +238,6 @@ func (c *Client) CancelDelivery(ctx context.Context, xid, branchID string) (bool
 // Get returns the state of a transaction.
 func (c *Client) Get(ctx context.Context, xid string) (*Outcome, error) {
 	return c.outcome(ctx, http.MethodGet, xid, "", nil)
-}
-
-// Attempt returns the xid for an idempotency key whose operation may be retried after a Cancel: the
-// first of key, key~2, key~3 and so on that is not cancelled. So at most one attempt is confirmed.
-//
-// Before it returns the xid of a new attempt, it waits for the Cancels of the previous one, which
-// could otherwise undo the new attempt's work. If a Cancel is stuck or pending, or the context ends
-// first, it returns a [RequestRefusedError] with the code PARTICIPANT_UNAVAILABLE and the previous
-// xid. Retry later. A key that is empty or ends in ~NUMBER is refused with INVALID_ARGUMENT.
-func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
-	if err := checkKey(key); err != nil {
-		return "", err
-	}
-	xid := key
-	var previous *Outcome
-	for next := 2; ; next++ {
-		found, err := c.Get(ctx, xid)
-		if refusalCode(err) == "UNKNOWN_TRANSACTION" {
-			break
-		}
-		if err != nil || found.Decision != DecisionCancel {
-			return xid, err
-		}
-		previous = found
-		xid = fmt.Sprintf("%s~%d", key, next)
-	}
-	if previous != nil && previous.State != StateCancelled {
-		if err := c.awaitCancels(ctx, previous.Xid); err != nil {
-			return "", err
-		}
-	}
-	return xid, nil
-}
-
-func checkKey(key string) error {
-	if key == "" {
-		return &RequestRefusedError{Code: "INVALID_ARGUMENT", Detail: "the idempotency key must not be empty"}
-	}
-	// Such a key would start a second series of attempts, and each series could confirm one.
-	if start := strings.TrimRight(key, "0123456789"); start != key && strings.HasSuffix(start, "~") {
-		detail := fmt.Sprintf("the key %q is the xid of an attempt; a key must not end in ~NUMBER", key)
-		return &RequestRefusedError{Xid: key, Code: "INVALID_ARGUMENT", Detail: detail}
-	}
-	return nil
-}
-
-// awaitCancels waits until a cancelled transaction has settled. Its rollback has no other effect.
-func (c *Client) awaitCancels(ctx context.Context, xid string) error {
-	_, err := c.outcome(ctx, http.MethodPost, xid, "/rollback?until=settled", struct{}{})
-	var unknown *OutcomeUnknownError
-	if !errors.As(err, &unknown) {
-		return err
-	}
-	return &RequestRefusedError{
-		Xid:  xid,
-		Code: "PARTICIPANT_UNAVAILABLE",
-		Detail: fmt.Sprintf("the previous attempt %s is still being cancelled, so no new attempt was "+
-			"started (%s); retry later, or see `trypact tx explain %[1]s`", xid, unknown.Reason),
-	}
 }
 
 func orNewXid(xid string) string {

@@ -471,7 +471,10 @@ class AlreadyCancelled(RequestRefused):
 
 
 class NotDecided(RequestRefused):
-    """The transaction is undecided, and this operation needs a decision."""
+    """The transaction is undecided, and this operation needs a decision.
+
+    `cancel` raises this error if a later attempt of the xid's idempotency key is undecided.
+    """
 
     code = "NOT_DECIDED"
 

@@ -196,6 +196,22 @@ async def test_tx_commands_retry_skip_and_decide_transactions(harness: Harness) 
     assert "A decision never changes" in conflict.error
 
 
+async def test_tx_cancel_fails_when_a_later_attempt_continues_the_order(harness: Harness) -> None:
+    async def cancel(xid):
+        return await run("tx", "cancel", xid, "--reason", "r", server=harness.server.address)
+
+    for xid in "x", "x~2":
+        await harness.begin(xid)
+    undecided = await cancel("x")
+    assert (await cancel("x~2")).code == (await cancel("x")).code == 0
+    await harness.execute(branch("stock"), xid="x~3")
+    confirmed = await cancel("x")
+
+    assert undecided.code == confirmed.code == 5
+    assert "x~2 is undecided" in " ".join(undecided.err.split())
+    assert "x~3 is confirmed" in " ".join(confirmed.err.split())
+
+
 async def test_tx_confirm_rejects_half_a_transfer(harness: Harness) -> None:
     await harness.begin("x")
     await harness.try_(branch("debit"))

@@ -101,6 +101,21 @@ async def test_new_attempt_waits_for_the_cancels_of_the_previous_attempt(
     assert world.bank.account == (40, 0)
 
 
+async def test_key_finds_the_gap_between_many_cancelled_attempts_with_few_requests(
+    execute: Execute, client: trypact.Client, sent: list[rpc.Rpc[Any]]
+) -> None:
+    xids = ["x", *(f"x~{number}" for number in range(2, 70) if number != 37)]
+    await asyncio.gather(*map(client.cancel, xids))
+    sent.clear()
+
+    assert (await execute(pay(10), key="x")).xid == "x~37"
+    assert len(sent) < 20
+    assert (await execute(pay(10), key="x")).xid == "x~37"
+    with pytest.raises(errors.AlreadyConfirmed, match="later attempt x~37 is confirmed") as paid:
+        await client.cancel("x")
+    assert status_of(paid.value).status == 409
+
+
 async def test_new_attempt_starts_nothing_when_its_wait_times_out(
     world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,7 +145,7 @@ async def test_first_attempt_and_duplicates_need_no_wait(
         for key in ("new", "new", "x"):
             await client.execute("order", pay(10), key=key)
 
-    assert sent == [rpc.EXECUTE] * 3 + [rpc.GET_ATTEMPT, rpc.EXECUTE]
+    assert sent == [rpc.EXECUTE] * 3 + [rpc.GET_ATTEMPT] * 2 + [rpc.EXECUTE]
 
 
 async def test_timeout_does_not_report_the_cancel_of_an_earlier_attempt(

@@ -11,13 +11,16 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
+from trypact._protocol.attempts import describe_later_attempt, later_attempts
 from trypact.v1 import admin_pb2, admin_pb2_grpc
 
 from trypact_coordinator.audit import REMOVE_PARTICIPANT
 from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.errors import (
+    AlreadyConfirmed,
     CallerError,
     InvalidArgument,
+    NotDecided,
     Overloaded,
     PivotSent,
     UnknownTransaction,
@@ -43,6 +46,7 @@ from trypact_coordinator.core.sentences import (
 from trypact_coordinator.core.transaction import (
     LOST_FINGERPRINT,
     Branch,
+    Decision,
     Entry,
     Transaction,
     current_exception,
@@ -345,7 +349,21 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             branch_ids=branch_ids,
             for_pivot=request.for_pivot,
         )
+        if decision is Decision.CANCEL:
+            await self._reject_later_attempt(request.xid)
         return admin_pb2.DecideTransactionResponse(transaction=changed)
+
+    async def _reject_later_attempt(self, xid: str) -> None:
+        """Raise if the order of a cancelled xid continues in a later attempt of its key."""
+        for later in later_attempts(xid):
+            try:
+                decision = (await self._coordinator.initiators.get(later)).decision
+            except UnknownTransaction:
+                return
+            if decision is Decision.CONFIRM:
+                raise AlreadyConfirmed(describe_later_attempt(xid, later, is_confirmed=True))
+            if decision is Decision.UNDECIDED:
+                raise NotDecided(describe_later_attempt(xid, later, is_confirmed=False))
 
     async def _require_removed_pivot(self, xid: str) -> None:
         """Raise unless a transaction has a pivot that can no longer be called."""

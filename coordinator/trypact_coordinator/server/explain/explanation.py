@@ -4,10 +4,10 @@ The fields state what has failed and since when, the next attempt, and one recom
 `trypact tx explain`, `tx show` and the console show them in this order.
 """
 
-import re
 import shlex
 from collections.abc import Container, Iterable, Iterator, Sequence
 
+from trypact._protocol.attempts import later_attempts
 from trypact._protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
 from trypact.v1 import admin_pb2
 from trypact.v1.admin_pb2 import Explanation, LabelledText, Recommendation
@@ -657,10 +657,9 @@ def _action_closed(tx: Transaction) -> str:
 
 def _later_attempt(tx: Transaction) -> str:
     """Warn against taking a cancelled attempt for the outcome of its order."""
-    if tx.decision is not Decision.CANCEL:
+    following = next(later_attempts(tx.xid), None)
+    if tx.decision is not Decision.CANCEL or following is None:
         return ""
-    numbered = re.fullmatch(r"(.+)~(\d+)", tx.xid)
-    following = f"{numbered[1]}~{int(numbered[2]) + 1}" if numbered else f"{tx.xid}~2"
     return (
         f" If the request was retried with its key, a later attempt such as {following} may have "
         "succeeded."

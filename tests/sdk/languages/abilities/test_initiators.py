@@ -118,6 +118,32 @@ def withdrawal(system: System, service: Initiator) -> None:
     pivoted = starting(hold, charge(pivot=True, after=["pay"]))
     assert service.run(pivoted) == undecided
     assert "PIVOT_SENT" in service.run(cancelling(pivoted["key"]))
+    check_cancel_of_attempts(system, service)
+
+
+def check_cancel_of_attempts(system: System, service: Initiator) -> None:
+    order = script(pay())
+    key = order["key"]
+    for xid in key, f"{key}~2", f"{key}~4":
+        assert service.run(cancelling(xid))[0] == "cancel"
+    for _ in range(2):
+        assert service.run(order) == [5]
+    assert system.rows(f"{key}~3") == {"pay": "confirm"}
+    assert system.rows(f"{key}~5") == {}
+    for xid in key, f"{key}~2":
+        error = service.run(cancelling(xid))
+        assert "ALREADY_CONFIRMED" in error
+        assert f"{xid} is cancelled, but its later attempt {key}~3 is confirmed" in error
+
+    unpaid = starting(pay(kind="tcc")["branch"], charge(after=["pay"]))
+    key = unpaid["key"]
+    assert service.run(cancelling(key))[0] == "cancel"
+    assert service.run(unpaid | {"key": f"{key}~2"})[0] == "undecided"
+    error = service.run(cancelling(key))
+    assert "NOT_DECIDED" in error
+    assert f"its later attempt {key}~2 is undecided" in error
+    for xid in f"{key}~2", key, key.ljust(128, "x"):
+        assert service.run(cancelling(xid))[0] == "cancel"
 
 
 @ability("interactive transactions, which roll back after an error")
@@ -156,6 +182,9 @@ def attempts_in_turn(system: System, service: Initiator) -> None:
     assert "PARTICIPANT_UNAVAILABLE" in error
     assert f"the previous attempt {stuck['key']} is still being cancelled" in error
     assert system.rows(stuck["key"] + "~2") == {}
+    assert service.run(cancelling(stuck["key"] + "~2"))[0] == "cancel"
+    error = service.run({**stuck, "steps": [pay()]})
+    assert f"the previous attempt {stuck['key']} is still being cancelled" in error
 
     refunded = script(
         branches=[charge(id="refund"), pay(-1, kind="tcc", after=["refund"])["branch"]]

@@ -13,8 +13,6 @@ import java.util.concurrent.Executors;
 import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import javax.net.ssl.SSLContext;
-import trypact.Decision;
-import trypact.State;
 import trypact.internal.ClientLink;
 import trypact.internal.Durations;
 import trypact.internal.Json;
@@ -221,6 +219,8 @@ public final class Client extends ClientLink.Holder {
    * @return the outcome, as soon as the Cancel decision is durable. The Cancels may still run.
    * @throws RequestRefused if it is too late: ALREADY_CONFIRMED if the decision is Confirm, and
    *     PIVOT_SENT if only the pivot's answer can decide
+   * @throws RequestRefused ALREADY_CONFIRMED or NOT_DECIDED, with the xid of that attempt, if the
+   *     order continues in a later {@link #attempt} of its key
    * @throws RequestRefused NOT_ALLOWED if the transaction has another owner
    * @throws OutcomeUnknown if the transaction may be cancelled; retry
    */
@@ -228,8 +228,9 @@ public final class Client extends ClientLink.Holder {
     rejectNull("xid", xid);
     String text = CoordinatorHttp.shorten(Objects.toString(reason, ""));
     var body = Json.MAPPER.createObjectNode().put("reason", text);
-    return new Outcome(
-        coordinator.sendWithRetries("POST", xid, "/rollback", body, "xid"), payloads);
+    var cancelled = coordinator.sendWithRetries("POST", xid, "/rollback", body, "xid");
+    new Attempts(this, coordinator).rejectLaterAttempt(xid);
+    return new Outcome(cancelled, payloads);
   }
 
   /**
@@ -262,63 +263,13 @@ public final class Client extends ClientLink.Holder {
    */
   public String attempt(String key) {
     rejectNull("the idempotency key", key);
-    if (key.isEmpty()) {
-      throw new RequestRefused("", "INVALID_ARGUMENT", "the idempotency key must not be empty");
-    }
-    // Such a key would start a second series of attempts, and each series could confirm one.
-    if (key.matches(".*~\\d+")) {
-      throw new RequestRefused(
-          "",
-          "INVALID_ARGUMENT",
-          key + " is the xid of an attempt; pass a key that does not end in ~NUMBER");
-    }
-    Outcome previous = null;
-    for (int number = 1; ; number++) {
-      String xid = number == 1 ? key : key + "~" + number;
-      Outcome found = find(xid);
-      if (found == null && previous != null && previous.state() != State.CANCELLED) {
-        awaitCancels(previous.xid());
-      }
-      if (found == null || found.decision() != Decision.CANCEL) {
-        return xid;
-      }
-      previous = found;
-    }
+    return new Attempts(this, coordinator).current(key);
   }
 
   /** Rejects a null id like any other invalid id, because it usually is a missing header. */
   private static void rejectNull(String name, String id) {
     if (id == null) {
       throw new RequestRefused("", "INVALID_ARGUMENT", name + " must not be null");
-    }
-  }
-
-  /** Returns the current state of a transaction, or null if it was not started. */
-  private Outcome find(String xid) {
-    try {
-      return get(xid);
-    } catch (TrypactException error) {
-      if (error.code().equals("UNKNOWN_TRANSACTION")) {
-        return null;
-      }
-      throw error;
-    }
-  }
-
-  /** Waits until a cancelled transaction has settled. Its rollback has no other effect. */
-  private void awaitCancels(String xid) {
-    try {
-      var body = Json.MAPPER.createObjectNode();
-      coordinator.sendWithRetries("POST", xid, "/rollback?until=settled", body, "xid");
-    } catch (OutcomeUnknown unknown) {
-      String detail =
-          "the previous attempt %1$s is still being cancelled, so no new attempt was started"
-              + " (%2$s); retry later, or see `trypact tx explain %1$s`";
-      Throwable cause = unknown.getCause();
-      String why = Objects.toString(cause.getMessage(), cause.toString());
-      var error = new RequestRefused(xid, "PARTICIPANT_UNAVAILABLE", detail.formatted(xid, why));
-      error.initCause(cause);
-      throw error;
     }
   }
 
