@@ -16,7 +16,7 @@ INTERNAL = {
         "apply_once delete_expired dialect fail_batch groups_calls has_short_lock_waits identity "
         "inspect is_async list_expired now run_and_complete runs_local_commits schemas skip store"
     ),
-    "Inbox": "other_groups store_unreadable stored",
+    "Inbox": "finish other_groups store_unreadable stored take_as_running",
     "Outbox": "count_dead keys now oldest_age statements subscribe",
     "OutgoingCall": "track",
     "Participant": "handler_context runner",

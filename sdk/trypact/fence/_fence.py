@@ -4,6 +4,9 @@ Every call takes the steps of `Fence._claim_and_commit`, in one local transactio
 its branch, apply `rules.resolve`, run the handler, store the row, and commit. A single call is a
 batch of one. A `RowStore` adapts these steps to a database, and contains no rules.
 
+No commit of a handler can store its success. Either the database rejects that commit, or the row is
+marked as running until the handler has returned. Each later call of a marked row is an error.
+
 Only `_sql/one_round_trip.py` bypasses these steps. It answers a first Try that is in time, a first
 Deliver, and the Confirm or Cancel of a branch in TRIED.
 """
@@ -199,10 +202,12 @@ class Fence(Generic[HandleT]):
                     answered[key] = transition
                 else:
                     new[key] = claim
-            # The rows of the answered calls are corrected before the handler runs. The claim may
-            # have written a provisional status, which a handler that commits through its driver
-            # would otherwise make permanent.
-            transaction.store({key: transition.row for key, transition in answered.items()}, now)
+            # All rows are corrected before the handler runs, because an early commit would make
+            # the provisional status of the claim permanent.
+            rows = {key: transition.row for key, transition in answered.items()}
+            if transaction.may_commit_early:
+                rows |= {key: rules.running_row(*claim) for key, claim in new.items()}
+            transaction.store(rows, now)
             if new:
                 handler = partial(work.handler, list(new.values()))
                 results = transaction.guard_handler(handler, work.subject or subject_of(calls[0]))
@@ -318,6 +323,9 @@ class Fence(Generic[HandleT]):
         refused operation. If it returns False, write nothing. Commit, and then report the result to
         the coordinator with `client.report(xid, branch_id, operation, ...)`.
 
+        The caller's next commit stores the completion, even an implicit commit of a stored
+        procedure. Only `Participant.completer` can keep an effect from causing that.
+
         Args:
             handle: the same type of object as handlers receive, inside the caller's transaction.
             xid: the transaction.
@@ -407,6 +415,8 @@ class Fence(Generic[HandleT]):
                 # wrong error.
                 transaction.commit()
                 raise
+            if transaction.may_commit_early:
+                transaction.store({key: row._replace(is_running=True)}, self.now())
             # Either the Cancel or the effect undoes a refused operation, and never both.
             if rules.awaits_cancel(row):
                 result = transaction.guard_handler(effect, COMPLETER)

@@ -376,6 +376,8 @@ class _Rows(Generic[SessionT]):
 class _Transaction(Generic[SessionT]):
     """The `LocalTransaction` of a session."""
 
+    may_commit_early = True
+
     def __init__(self, rows: _Collection, session: Any) -> None:
         self._rows = rows
         self._session = session
@@ -418,7 +420,9 @@ class _Transaction(Generic[SessionT]):
             if self._rejected or not self._session.in_transaction:
                 raise self._rejected or self._reject_end()
             # Every error aborts the transaction on the server, and only the next command shows it.
-            _wait(self._rows.find_one(_MARKER, session=self._session))
+            # After any other result, the command that removes the row's mark serves as this check.
+            if refusals:
+                _wait(self._rows.find_one(_MARKER, session=self._session))
         except Exception as error:
             # A conflict or a failover is no reason to refuse or to fail, even if it was caught.
             transient = filter(_is_transient, [*refusals, *causes(error)])
@@ -453,7 +457,7 @@ class _Transaction(Generic[SessionT]):
 
     def _claim(self, call: IncomingCall, now_us: int) -> Row | None:
         key = rules.key_of(call)
-        new = rules.new_row(call)
+        new = rules.running_row(call)
         inserted = rules.to_fence_row(key, new, now_us, call.not_after_us)._asdict()
         change = {"$setOnInsert": inserted, "$inc": {"claims": 1}}
         claim = partial(self._rows.find_one_and_update, upsert=True, session=self._session)

@@ -655,6 +655,9 @@ class _Database:
 class _Transaction:
     """A `LocalTransaction` whose pipeline keeps changed rows until EXEC."""
 
+    # The rows reach the server only in `commit`.
+    may_commit_early = False
+
     def __init__(
         self, pipeline: _Pipeline, replicas: Replicas, durability: _DurabilityCheck
     ) -> None:

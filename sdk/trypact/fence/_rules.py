@@ -13,6 +13,7 @@ from trypact.errors import (
     AlreadyCompleted,
     CancelledBeforeCompletion,
     CompletionTooEarly,
+    ParticipantError,
     Refuse,
     SkippedBeforeCompletion,
     TryTooLate,
@@ -71,8 +72,8 @@ class RowColumns(NamedTuple):
 class Row(NamedTuple):
     """The state of a branch, on which the rules depend.
 
-    The last six fields refine the status. `encode_row` stores them in the columns `result` and
-    `reason`, because a new status would need a migration of each user's table.
+    The fields after `result` refine the status. `encode_row` stores them in the columns `result`
+    and `reason`, because a new status would need a migration of each user's table.
     """
 
     action: str
@@ -95,6 +96,9 @@ class Row(NamedTuple):
     # Set if an operator's skip has closed the row: the status before the skip, or MISSING. The
     # row's own status is then one of `DONE_STATUS`.
     skipped_from: str = ""
+    # A pending status: the application's code is running. Another transaction sees this mark only
+    # if that code has committed early.
+    is_running: bool = False
 
 
 class Claim(NamedTuple):
@@ -222,6 +226,9 @@ _DECLINED_PREFIX = {False: "refused: ", True: "failed: "}
 EFFECT_PREFIX = "effect: "
 # Precedes the former status of a skipped row.
 SKIPPED_PREFIX = "skipped: "
+# Begins the reason of a running row. The routines of MySQL add the id of their connection.
+_RUNNING_PREFIX = "running in "
+RUNNING_REASON = f"{_RUNNING_PREFIX}Python"
 
 
 def encode_row(row: Row) -> RowColumns:
@@ -231,6 +238,8 @@ def encode_row(row: Row) -> RowColumns:
     if row.refusal:
         result = _FAILED_RESULT if row.refusal.failed else b""
         reason = row.refusal.reason
+    elif row.is_running:
+        reason = RUNNING_REASON
     elif row.declined:
         reason = _DECLINED_PREFIX[row.declined.failed] + row.declined.reason
     elif row.no_cancel:
@@ -251,6 +260,8 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
         return row._replace(refusal=Refused(reason, result == _FAILED_RESULT))
     if reason.startswith(SKIPPED_PREFIX) and row.status in DONE_STATUS.values():
         return row._replace(skipped_from=reason.removeprefix(SKIPPED_PREFIX))
+    if reason.startswith(_RUNNING_PREFIX) and row.status in PENDING_STATUS.values():
+        return Row(action, kind, row.status, result, is_running=True)
     if row.status is Status.TRIED and reason == _RUNS_AGAIN_REASON:
         return row._replace(runs_again=True)
     if row.status is Status.TRIED and reason.startswith(EFFECT_PREFIX):
@@ -293,7 +304,7 @@ def resolve(claim: Claim, now_us: int) -> Transition | None:
     """
     call, row = claim
     if row is not None:
-        answer = _stored_answer(call, row)
+        answer = _committed_early(key_of(call)) if row.is_running else _stored_answer(call, row)
         return None if answer is None else Transition(answer, row)
     if call.tried or call.operation is Operation.CONFIRM:
         why = (
@@ -305,6 +316,15 @@ def resolve(claim: Claim, now_us: int) -> Transition | None:
         return Transition(Ok(), _changed(new_row(call), Status.CANCELLED))
     late = try_too_late(call, now_us)
     return Transition(late, None) if late else None
+
+
+def running_row(call: IncomingCall, row: Row | None = None) -> Row:
+    """Return the row that a branch has while its handler runs, if that handler could commit it.
+
+    The status is a pending one, so that a reader that ignores the mark still finds no success.
+    """
+    status = PENDING_STATUS[call.operation]
+    return Row(call.action, str(call.kind), status, row.result if row else b"", is_running=True)
 
 
 def transition_after_handler(claim: Claim, result: HandlerResult) -> Transition:
@@ -367,6 +387,17 @@ def _stored_answer(call: IncomingCall, row: Row) -> Answer | None:
             return _refused(call, "NOT_TRIED", f"the branch is {row.status}")
 
 
+def _committed_early(key: Key) -> ParticipantError:
+    """Return the error for a running row, for which no answer is safe."""
+    xid, branch_id = key
+    return ParticipantError(
+        f"a handler of branch {branch_id!r} has committed early, so an unknown part of its writes "
+        f"is stored; remove that commit, run `trypact tx skip-branch {xid} {branch_id}` once the "
+        "transaction is decided, and correct the data; for a pivot, undo the writes and delete the "
+        "branch's row from the fence instead"
+    )
+
+
 def _is_duplicate_try_of_skipped_confirm(call: IncomingCall, row: Row) -> bool:
     """Whether a call duplicates a Try that had succeeded before its Confirm was skipped.
 
@@ -425,7 +456,8 @@ def skip(claim: Claim) -> tuple[SkipResult, Row]:
 def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
     """Return the row of an operation that can be completed.
 
-    Raises CompletionTooEarly or a subclass of NotPending for any other row.
+    Raises ParticipantError after an early commit, and CompletionTooEarly or a subclass of
+    NotPending for any other row.
     """
     xid, branch_id = key
     subject = f"the {operation} of branch {branch_id!r} of transaction {xid}"
@@ -434,6 +466,8 @@ def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
             f"{subject} is unknown to this fence; retry the completion later, or check its xid and "
             "its branch id"
         )
+    if row.is_running:
+        raise _committed_early(key)
     if row.skipped_from:
         raise SkippedBeforeCompletion(
             f"{subject} cannot be completed, because an operator has skipped the branch; do not "

@@ -40,6 +40,11 @@ class LoneStatement(NamedTuple):
 class LocalTransaction(Protocol[HandleT_co]):
     """An open local transaction with access to the fence's rows."""
 
+    @property
+    def may_commit_early(self) -> bool:
+        """Whether a handler could commit the claimed rows, which then need `rules.running_row`."""
+        ...
+
     def claim(self, calls: Sequence[IncomingCall], now_us: int) -> list[Claim]:
         """Lock the row of each call, even if it does not exist yet, and return it.
 

@@ -239,8 +239,9 @@ class Consumer:
             if state is State.FAILED and not source:
                 return False
         if state is State.DEAD:
-            is_expired = self._inbox.is_expired(message)
-            cause = "it is older than the retention" if is_expired else "it has failed too often"
+            cause = "it has failed too often, or its handler has committed early"
+            if self._inbox.is_expired(message):
+                cause = "it is older than the retention"
             logger.error(
                 "message %s (%s) is dead, because %s; retry or skip it",
                 message.id,
@@ -336,9 +337,14 @@ class Consumer:
                 running_callbacks(is_async=self._guarded.dialect.is_async),
                 self._guarded.begin(self._limits) as transaction,
             ):
+                transaction.expects_handler = True
                 transaction.backend.limit_transaction(self._limits, transaction.send)
+                needs_mark = not transaction.backend.rejects_early_commits
                 with lock_as_outage():
-                    is_new = self._inbox.take(transaction.handle, message, _source=source)
+                    if needs_mark:
+                        is_new = self._inbox.take_as_running(transaction.handle, message, source)
+                    else:
+                        is_new = self._inbox.take(transaction.handle, message, _source=source)
                 try:
                     if is_new:
                         reject_false(transaction.guard_handler(handler, subject), subject)
@@ -347,6 +353,8 @@ class Consumer:
                         raise
                     # The outage is of another database, which other messages may not need.
                     return error
+                if is_new and needs_mark:
+                    self._inbox.finish(transaction.handle, message)
                 transaction.commit()
         except Exception as error:
             if not is_new or time.monotonic() < deadline:

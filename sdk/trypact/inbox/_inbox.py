@@ -20,6 +20,7 @@ from trypact._database.transactions import QueryPlan, run_queries, run_queries_a
 from trypact._protocol.text import shorten
 from trypact._replays import derived_id
 from trypact._validation import require_number
+from trypact.errors import ParticipantError
 from trypact.inbox._stored import StoredMessages, copy_of
 from trypact.inbox._tables import OPEN_STATES, State, Statements, inbox_table
 from trypact.outbox._message import GROUP_BYTES_MAX, Message, validate_text
@@ -30,6 +31,11 @@ _DAY_S = 86_400.0
 _EXPIRED = (
     "it is older than the retention of the inbox, so it may have been handled before; retry it if "
     "it was not, otherwise skip it"
+)
+# The error of a row whose handler is running. Other transactions see it only after an early commit.
+_COMMITTED_EARLY = (
+    "its handler has committed early, so an unknown part of its writes is stored; remove that "
+    "commit, and then undo the writes and retry the message, or complete them and skip it"
 )
 
 
@@ -139,6 +145,22 @@ class Inbox:
         """Like `take`, for an AsyncConnection, an AsyncSession or an async psycopg connection."""
         return (await run_queries_async(connection, self._record(message, State.DONE))).changed
 
+    def take_as_running(self, connection: Connection, message: Message, source: str) -> bool:
+        """Do the same as `take`, but keep the message DEAD until `finish` in this transaction.
+
+        So a handler that commits early leaves its message to an operator, instead of as DONE.
+        Raises ParticipantError for such a message.
+        """
+        taken = run_queries(connection, self._record(message, State.DONE, source, is_running=True))
+        if taken.state is State.DEAD:
+            raise ParticipantError(_COMMITTED_EARLY)
+        return taken.changed
+
+    def finish(self, connection: Connection, message: Message) -> None:
+        """Mark a message as DONE after `take_as_running` and its handler."""
+        values = {"state": State.DONE.value, "more": 0, "last_error": "", "now": self._now()}
+        connection.execute(self._sql.finish, {**self._key_of(message), **values})
+
     def is_expired(self, message: Message) -> bool:
         """Return whether a message is so old that the row of an earlier delivery may be deleted.
 
@@ -236,8 +258,17 @@ class Inbox:
         ids = [row.message_id for row in rows]
         return connection.execute(self._sql.delete, {**values, "ids": ids}).rowcount if ids else 0
 
+    def _key_of(self, message: Message) -> dict[str, str]:
+        return {"key_group": self.group, "key_id": message.id}
+
     def _record(
-        self, message: Message, state: State, source: str = "", last_error: str = ""
+        self,
+        message: Message,
+        state: State,
+        source: str = "",
+        last_error: str = "",
+        *,
+        is_running: bool = False,
     ) -> QueryPlan[_RecordedState]:
         """Write the new state of a message unless it is DONE; return the resulting state."""
         now, is_expired = self._now(), state is not State.DONE and self.is_expired(message)
@@ -255,10 +286,11 @@ class Inbox:
         if isinstance(message, UnreadableMessage):
             values |= {"state": State.DEAD.value, "last_error": message.reason}
             values |= copy_of(message, source or message.topic)
-        key = {"key_group": self.group, "key_id": message.id}
+        mark = {"state": State.DEAD.value, "last_error": _COMMITTED_EARLY} if is_running else {}
+        key = self._key_of(message)
 
         def queries(dialect: str) -> Queries[_RecordedState]:
-            inserted = yield Query(self._sql.insert(dialect), values)
+            inserted = yield Query(self._sql.insert(dialect), values | mark)
             rows = [] if inserted.changed == 1 else (yield Query(self._sql.state, key)).rows
             if rows and (topic := rows[0][2]) != message.topic:
                 yield Query(self._sql.insert(dialect), values | _conflict(message, source, topic))
@@ -271,25 +303,32 @@ class Inbox:
             if not rows:
                 # The row was DONE, and has just been purged.
                 return _RecordedState(State.DONE, changed=False)
-            before, attempts = State(rows[0][0]), rows[0][1]
-            # `begin` has already counted the attempt of a message in PROCESSING.
-            more = 0 if before is State.PROCESSING and state is not State.PROCESSING else 1
-            after = self._limit(state, attempts, more)
-            if is_expired and before is State.DEAD:
-                # Only an operator knows whether it was handled before.
-                after = State.DEAD
-            if before is State.DONE or before is after is State.DEAD:
-                return _RecordedState(before, changed=False)
-            error = shorten(last_error)
-            if after is State.DEAD and state is State.PROCESSING:
-                more, error = 0, f"the consumer crashed while handling it ({attempts} attempts)"
-            yield Query(
-                self._sql.finish if after is State.DONE else self._sql.change,
-                {**key, "state": after.value, "more": more, "last_error": error, "now": now},
-            )
+            if not (change := self._change(rows[0], state, last_error, is_expired=is_expired)):
+                return _RecordedState(State(rows[0][0]), changed=False)
+            after = State(change["state"])
+            update = self._sql.finish if after is State.DONE and not mark else self._sql.change
+            yield Query(update, {**key, **change, **mark, "now": now})
             return _RecordedState(after, changed=True)
 
         return queries
+
+    def _change(
+        self, row: Sequence[Any], state: State, last_error: str, *, is_expired: bool
+    ) -> dict[str, Any] | None:
+        """Return the values with which an existing row records a state; None if it must stay."""
+        stored_state, attempts, _, stored_error = row
+        before = State(stored_state)
+        # `begin` has already counted the attempt of a message in PROCESSING.
+        more = 0 if before is State.PROCESSING and state is not State.PROCESSING else 1
+        after = self._limit(state, attempts, more)
+        # Only an operator knows whether such a message was handled before.
+        needs_operator = is_expired or stored_error == _COMMITTED_EARLY
+        if before is State.DONE or (before is State.DEAD and (needs_operator or after is before)):
+            return None
+        error = shorten(last_error)
+        if after is State.DEAD and state is State.PROCESSING:
+            more, error = 0, f"the consumer crashed while handling it ({attempts} attempts)"
+        return {"state": after.value, "more": more, "last_error": error}
 
     def _limit(self, state: State, attempts: int, more: int) -> State:
         """Return DEAD instead of `state` if `attempts_max` attempts have failed."""

@@ -114,7 +114,8 @@ class Statements:
             columns.message_id == bindparam("key_id"),
         )
         # Locks the row where the database locks rows.
-        self.state = select(*columns["state", "attempts", "topic"]).where(*at_key).with_for_update()
+        read = columns["state", "attempts", "topic", "last_error"]
+        self.state = select(*read).where(*at_key).with_for_update()
         self.change = (
             update(table)
             .where(*at_key)

@@ -8,6 +8,7 @@ import psycopg
 import pytest
 from sqlalchemy import Engine, create_engine, make_url
 
+from tests.sdk.fence.components import Runner
 from tests.sdk.fence.inventory import SHARING, Inventory
 from tests.sdk.fence.stock import MODES, Gate, Shop, open_store
 from tests.support.servers.postgres import PostgresServer
@@ -54,6 +55,15 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
     name, mode = request.param
     shop = Shop(open_store(name, request, tmp_path), mode)
     yield shop
+    shop.close()
+
+
+@pytest.fixture
+def runner(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Runner]:
+    """One component on one store; parametrise it with `components.on`."""
+    store, component = request.param
+    shop = Shop(open_store(store, request, tmp_path))
+    yield Runner(shop, store, component)
     shop.close()
 
 

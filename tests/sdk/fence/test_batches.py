@@ -85,11 +85,13 @@ def test_fence_needs_one_statement_for_its_claim_and_one_for_results(
 
     # MySQL's INSERT does not return existing rows.
     existing = ["INSERT", "SELECT"] if shop.fence.dialect == "mysql" else ["INSERT"]
+    # Only on PostgreSQL can the claim store the success, because no handler can commit it there.
+    success = [] if shop.fence.dialect == "postgresql" else ["INSERT"]
     assert run("try", b"r") == ({Ok(b"r")}, ["INSERT", "INSERT"])
-    assert run("confirm", b"") == ({Ok()}, existing)
+    assert run("confirm", b"") == ({Ok()}, existing + success)
     assert run("try", b"other") == ({Ok(b"r")}, existing)
     assert set(statuses(shop).values()) == {"CONFIRMED"}
-    assert run("try", b"", "y") == ({Ok()}, ["INSERT"])
+    assert run("try", b"", "y") == ({Ok()}, ["INSERT", *success])
 
 
 @every_fence
@@ -215,8 +217,11 @@ def test_batch_leaves_no_row_of_late_try_when_handler_commits_through_driver(sho
     late = batch_call(shop, "try", "late", not_after_us=shop.clock_us - 1)
     results = shop.run_many([batch_call(shop, "try", "a"), late], commit)
 
-    assert [type(each) for each in results] == [Ok, TryTooLate]
-    assert (statuses(shop), shop.stock) == ({"a": "TRIED"}, (8, 2, 0))
+    # PostgreSQL rejects the commit, so the first call succeeds alone.
+    is_rejected = shop.fence.dialect == "postgresql"
+    assert [type(each) for each in results] == [Ok if is_rejected else ParticipantError, TryTooLate]
+    assert statuses(shop) == {"a": "TRIED" if is_rejected else "TRY_PENDING"}
+    assert shop.stock == (8, 2, 0)
 
 
 @every_engine

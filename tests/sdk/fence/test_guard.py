@@ -19,7 +19,7 @@ from sqlalchemy import Column, Connection, Integer, MetaData, Table, event, make
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session
 from trypact import Call, Participant
-from trypact._call import PENDING, IncomingCall, Ok, Refused
+from trypact._call import IncomingCall, Ok, Refused
 from trypact._database.adapters.asynchronous import in_greenlet
 from trypact._database.errors import error_code
 from trypact._enums import Decision, Kind, Operation
@@ -28,126 +28,21 @@ from trypact.fence import AsyncSqlAlchemyFence, allow_other_connections
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message
 
+from tests.sdk.fence.components import ALCHEMY, FAILURES, SOLD, UNCHANGED, Runner, driver_of, on
 from tests.sdk.fence.stock import (
     ASYNC,
-    BATCHING,
     DJANGO,
-    ENGINES,
     LOCKING,
     POSTGRES,
     SQLITE,
-    Shop,
-    neighbour,
-    open_store,
-    run_all,
 )
-from tests.support.calls import BatchCall, answer_async, run_call_async
+from tests.support.calls import answer_async, run_call_async
 from tests.support.databases import execute, update
 from tests.support.django_stock import add_database
 from tests.support.inbox import Delivery
 from tests.support.waiting import SECONDS_MAX
 
-UNCHANGED, SOLD = (10, 0, 0), (10, 0, 1)
 STOCK = Table("stock", MetaData(), Column("sold", Integer))
-ALCHEMY = (*ENGINES, *ASYNC)
-# The stores of each component.
-COMPONENTS = {
-    "try": LOCKING,
-    "confirm": LOCKING,
-    "batch": BATCHING,
-    "completer": LOCKING,
-    "inbox": ALCHEMY,
-}
-
-
-class NotAcknowledged(Exception):
-    """The consumer has not acknowledged its message; the text is the recorded error."""
-
-
-FAILURES = (ParticipantError, NotAcknowledged)
-
-
-class Runner:
-    """One component on one store."""
-
-    def __init__(self, shop: Shop, store: str, component: str) -> None:
-        self.shop, self.store, self.component = shop, store, component
-        if component == "confirm":
-            shop.run("try", lambda handle: b"")
-        if component == "completer":
-            shop.run("try", lambda handle: PENDING)
-
-    def run(self, handler: Callable[[Any], Any]) -> Any:
-        """Run a handler that first sells a piece. Raises unless the component reports success."""
-
-        def selling(handle: Any) -> Any:
-            self.shop.store.change(handle, sold=1)
-            return handler(handle) or b""
-
-        if self.component == "completer":
-            return self.shop.fence.run_and_complete("x", "b", Operation.TRY, selling)
-        if self.component == "batch":
-            return self.run_in_batch(selling)
-        if self.component != "inbox":
-            return self.shop.run("confirm" if self.component == "confirm" else "try", selling)
-        if self.store not in ASYNC:
-            return self.consume(lambda message, connection: selling(connection))
-
-        async def awaited(message: Message, connection: Any) -> Any:
-            return await connection.run_sync(selling)
-
-        return self.consume(awaited)
-
-    def run_in_batch(self, handler: Callable[[Any], Any]) -> Any:
-        call = IncomingCall("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
-        calls = [neighbour("y", lambda handle: b""), BatchCall(call, self.shop.for_fence(handler))]
-        # Without savepoints, which would reveal the damage before the guard does.
-        other, result = self.shop.run_many(calls, run_all)
-        assert other == Ok()
-        if isinstance(result, Exception):
-            raise result
-        return result
-
-    def consume(self, handler: Any) -> None:
-        store: Any = self.shop.store
-        inbox, delivery = Inbox("shop"), Delivery()
-        with store.observer.begin() as connection:
-            inbox.create_tables(connection)
-        engine = store.engine or store.async_engine
-        asyncio.run(Consumer(engine, inbox, handler).handle(delivery))
-        if not delivery.acked:
-            with store.observer.begin() as connection:
-                raise NotAcknowledged(inbox.entries(connection)[0].last_error)
-
-    def assert_recovers(self) -> None:
-        """Check that nothing was committed, and that the next attempt takes effect once."""
-        assert self.shop.stock == UNCHANGED
-        self.run(lambda handle: None)
-        assert self.shop.stock == SOLD
-
-
-def on(stores: tuple[str, ...], *components: str) -> pytest.MarkDecorator:
-    """Run a test with each of these components, by default all, on each of these stores."""
-    cases = [
-        pytest.param((store, component), id=f"{component}, {store}")
-        for component in components or COMPONENTS
-        for store in COMPONENTS[component]
-        if store in stores
-    ]
-    return pytest.mark.parametrize("runner", cases, indirect=True)
-
-
-@pytest.fixture
-def runner(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Runner]:
-    store, component = request.param
-    shop = Shop(open_store(store, request, tmp_path))
-    yield Runner(shop, store, component)
-    shop.close()
-
-
-def driver_of(handle: Any) -> Any:
-    """The driver's connection below a handler's connection."""
-    return handle if isinstance(handle, psycopg.Connection) else handle.connection
 
 
 # ---------------------------------------------------------------- the end of the transaction

@@ -33,7 +33,8 @@ from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.settings import Settings
 
-from tests.sdk.fence.stock import ASYNC, DJANGO, ENGINES, open_store
+from tests.sdk.fence.components import commit_unseen
+from tests.sdk.fence.stock import ASYNC, DJANGO, ENGINES, POSTGRES, open_store
 from tests.support import cli
 from tests.support.cleanup import CLOSED, clean_up
 from tests.support.databases import execute
@@ -254,6 +255,48 @@ async def test_caller_gets_the_error_of_its_commit(orders: Orders, world: World)
         await orders.place("x", PAY, wait_until="settled")
 
     assert (orders.xids, world.bank.account) == ([], UNPAID)
+
+
+def refuse_after_commit(tx: trypact.Outcome, handle: Any) -> None:
+    write(tx, handle)
+    with suppress(Exception):
+        commit_unseen(connection_of(handle))
+    raise trypact.Refuse("cart_changed")
+
+
+@on([name for name in ALL if name in POSTGRES])
+async def test_refusal_after_rejected_commit_cancels_the_order(
+    orders: Orders, world: World
+) -> None:
+    # A session has lost its savepoint, and its error replaces the refusal.
+    with pytest.raises(Exception, match=r"cart_changed|(?i:savepoint)"):
+        await orders.place("x", PAY, store=refuse_after_commit, wait_until="settled")
+
+    assert (await orders.client.get("x")).cancelled
+    assert (orders.xids, world.bank.account) == ([], UNPAID)
+
+
+@on([name for name in ALL if name not in POSTGRES])
+async def test_refusal_after_early_commit_leaves_the_order_to_an_operator(
+    orders: Orders, world: World
+) -> None:
+    placing = asyncio.create_task(orders.place("x", PAY, store=refuse_after_commit))
+
+    async def has_failed() -> bool:
+        assert not placing.done()
+        with suppress(errors.UnknownTransaction):
+            return "committed early" in (await orders.client.get("x")).branches[-1].reason
+        return False
+
+    await until(has_failed)
+    assert orders.xids == ["x"]
+    orders.sql("DELETE FROM orders")
+    orders.sql("DELETE FROM trypact_fence WHERE xid = 'x'")
+
+    with pytest.raises(Exception, match=r"committed early|(?i:savepoint)"):
+        await placing
+    assert (await orders.client.wait("x")).cancelled
+    assert world.bank.account == UNPAID
 
 
 @on(["postgresql", "mysql", "mariadb"])

@@ -3,10 +3,11 @@
 Drivers report a successful COMMIT even if the database has already rolled the transaction back, and
 they begin a new transaction without notice. The guard therefore does five things:
 
-* It rejects a handler's attempts to commit, where the library lets it see them.
+* It rejects a handler's attempts to commit. PostgreSQL does so for any route. On other databases
+  the guard sees only the usual routes, so its callers must store a success after the handler.
 * It rejects a handler's writes on other connections, which a rollback would not undo.
-* It checks that the transaction is neither aborted nor replaced. By default the handler runs behind
-  a savepoint, whose release fails otherwise. A `Driver` may know this without a round trip.
+* It checks that the transaction is neither aborted nor replaced. The handler runs between
+  `Backend.enter_handler` and `leave_handler`, and the second statement fails otherwise.
 * It raises a deadlock, a lock timeout or a lost connection even if the handler has caught it,
   because the handler's answer may then rest on a statement that has not run.
 * It checks the transaction again at the commit, because hooks of the application follow a handler.
@@ -46,9 +47,9 @@ ResultT = TypeVar("ResultT")
 
 MAYBE_COMMITTED = "the local transaction may or may not have been committed"
 
-_SAVEPOINT = "SAVEPOINT trypact"
-# The savepoint does not exist: MySQL, PostgreSQL; and PostgreSQL without a transaction.
-_NO_SAVEPOINT = (1305, "3B001", "25P01")
+_NO_CURSOR = "34000"
+# A savepoint or a cursor has ended with its transaction: MySQL, and then PostgreSQL.
+_ENDED = (1305, "3B001", "25P01", _NO_CURSOR)
 _IN_FAILED_TRANSACTION = "25P02"
 _TEMPORARY_TABLE = re.compile(
     r"\bTEMPORARY\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?(?:[^\s.(]+\.)?[`\"]?(\w+)", re.IGNORECASE
@@ -85,7 +86,7 @@ class Driver:
 
     def before_handler(self, transaction: "SqlTransaction") -> None:
         """Prepare the check of `after_handler`."""
-        transaction.send(_SAVEPOINT)
+        transaction.send(transaction.backend.enter_handler)
 
     def watched(self, transaction: "SqlTransaction") -> AbstractContextManager[None]:
         """Surround a running handler."""
@@ -94,7 +95,7 @@ class Driver:
     def after_handler(self, transaction: "SqlTransaction") -> str:
         """Return how the handler has damaged the transaction; "" if it is intact."""
         try:
-            transaction.send(f"RELEASE {_SAVEPOINT}")
+            transaction.send(transaction.backend.leave_handler)
         except Exception as error:
             if problem := savepoint_problem(error):
                 return problem
@@ -114,6 +115,11 @@ class SqlConnection(ABC):
         driver: the steps for the dialect's driver.
         schemas: renames the schemas of tables.
     """
+
+    # Set before the first statement if a handler will probably run. A driver may then send
+    # `Backend.enter_handler` in the same round trip, and records that in `has_entered_handler`.
+    expects_handler = False
+    has_entered_handler = False
 
     def __init__(
         self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
@@ -341,6 +347,9 @@ class SqlTransaction(SqlConnection):
         except Exception as error:
             if self.classify_error(error) is ErrorClass.UNAVAILABLE:
                 raise FenceUnavailable(f"{MAYBE_COMMITTED}: {driver_message(error)}") from error
+            if error_code(error) == _NO_CURSOR:
+                # The driver has sent `Backend.leave_handler` together with the COMMIT.
+                raise ParticipantError(f"{self._subject} {ENDED_TRANSACTION}") from error
             raise
         self._run_hooks(committed=True)
 
@@ -467,12 +476,12 @@ def _warn_of_procedure(subject: str) -> None:
 
 
 def savepoint_problem(error: Exception) -> str:
-    """Return why a savepoint could not be ended; "" for an error with another cause."""
+    """Return why a savepoint or cursor could not be ended; "" for an error with another cause."""
     code = error_code(error)
     if code == _IN_FAILED_TRANSACTION:
         return HID_DATABASE_ERROR
     # SQLite has no code for this error.
-    return ENDED_TRANSACTION if code in _NO_SAVEPOINT or "no such savepoint" in str(error) else ""
+    return ENDED_TRANSACTION if code in _ENDED or "no such savepoint" in str(error) else ""
 
 
 def log_failed_hook(subject: str, *, committed: bool) -> None:

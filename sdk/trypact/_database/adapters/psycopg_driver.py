@@ -17,7 +17,12 @@ from trypact._database.adapters.guard import (
     SqlTransaction,
     hiding_methods,
 )
-from trypact._database.adapters.psycopg_pipeline import replace_once, run_directly, run_pipeline
+from trypact._database.adapters.psycopg_pipeline import (
+    replace_once,
+    run_after,
+    run_directly,
+    run_pipeline,
+)
 from trypact._database.compiled import Parameters
 from trypact._database.queries import Result
 from trypact._database.running_handler import running_transaction
@@ -59,17 +64,27 @@ class AsyncPsycopg(Psycopg):
 
 
 class SyncPsycopg(Psycopg):
-    """Sync connections. They need no savepoint, because their status shows the guard enough."""
+    """Sync connections, on which the guard adds no round trip.
+
+    `Backend.enter_handler` is sent with the BEGIN, and `leave_handler` with the COMMIT. In between,
+    the connection's status shows the guard enough.
+    """
 
     watches_statements = True
 
     def run_directly(
         self, connection: SqlConnection, text: str, parameters: Parameters | None
     ) -> Result | None:
-        return run_directly(connection.driver_connection, text, parameters)
+        driver = connection.driver_connection
+        if connection.expects_handler and not connection.has_entered_handler:
+            connection.has_entered_handler = True
+            return run_after(driver, connection.backend.enter_handler, text, parameters)
+        return run_directly(driver, text, parameters)
 
     def before_handler(self, transaction: SqlTransaction) -> None:
-        pass
+        if not transaction.has_entered_handler:
+            transaction.has_entered_handler = True
+            super().before_handler(transaction)
 
     @contextmanager
     def watched(self, transaction: SqlTransaction) -> Iterator[None]:
@@ -105,10 +120,12 @@ class SyncPsycopg(Psycopg):
         return ENDED_TRANSACTION if status == TransactionStatus.IDLE else HID_DATABASE_ERROR
 
     def before_end(self, transaction: SqlTransaction, method: str) -> None:
-        # A callback of Django may have closed the connection after the commit.
+        must_leave = method == "commit" and transaction.has_entered_handler
+        leave = transaction.backend.leave_handler if must_leave else ""
         connection = transaction.driver_connection
-        if connection and connection.pgconn.transaction_status == TransactionStatus.INTRANS:
-            replace_once(connection, method)
+        # A callback of Django may have closed the connection after the commit.
+        if not (connection and replace_once(connection, method, leave)) and leave:
+            transaction.send(leave)
 
 
 SYNC_PSYCOPG = SyncPsycopg()

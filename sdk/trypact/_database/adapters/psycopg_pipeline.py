@@ -12,7 +12,7 @@ savepoints and its end are each one blocking call of libpq.
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import lru_cache
 from itertools import chain
 
@@ -42,45 +42,92 @@ def run_directly(
     connection: Connection[object], text: str, parameters: Parameters | None
 ) -> Result | None:
     """Run a statement on a sync connection without a cursor; return None if it needs one."""
-    pgconn, script = connection.pgconn, None
+    pgconn = connection.pgconn
     if pgconn.pipeline_status:
         return None
-    if parameters is None:
-        # After an error, a ROLLBACK must go through a cursor, so that psycopg deallocates its
-        # prepared statements, which may be outdated.
-        is_intact = pgconn.transaction_status == TransactionStatus.INTRANS
-        if not (_MAY_BLOCK and is_intact and text.isascii()):
-            return None
-        script = text.encode()
-    elif connection.cursor_factory is not Cursor:
+    if parameters is not None:
+        is_plain = connection.cursor_factory is Cursor
+        return _run_with_parameters(connection, [], text, parameters) if is_plain else None
+    # After an error, a ROLLBACK must go through a cursor, so that psycopg deallocates its prepared
+    # statements, which may be outdated.
+    is_intact = pgconn.transaction_status == TransactionStatus.INTRANS
+    if not (_MAY_BLOCK and is_intact and text.isascii()):
         return None
-    elif _MAY_BLOCK and _is_begin_due(connection) and isinstance(parameters, dict):
-        script = _begin_and_execute(connection, text, parameters)
-    if script is None:
-        return run_pipeline(connection, [(text, parameters)])[0]
-    with connection.lock:
-        result = pgconn.exec_(script)
-    _raise_first_error(pgconn, [result])
-    return _result(connection, result)
+    return _run_script(connection, [text.encode()])
 
 
-def replace_once(connection: Connection[object], method: str) -> None:
-    """Make the connection's next `commit` or `rollback` bypass psycopg's own method.
+def run_after(
+    connection: Connection[object], first: str, text: str, parameters: Parameters | None
+) -> Result | None:
+    """Run `first`, and then do the same as `run_directly`.
+
+    `first` shares the round trip of the statement, or that of the BEGIN before a cursor.
+    """
+    if connection.pgconn.pipeline_status:
+        Cursor(connection).execute(first.encode())
+    elif parameters is not None and connection.cursor_factory is Cursor:
+        return _run_with_parameters(connection, [first], text, parameters)
+    elif _MAY_BLOCK:
+        _run_script(connection, [first.encode()])
+    else:
+        run_pipeline(connection, [(first, None)])
+    return run_directly(connection, text, parameters)
+
+
+def replace_once(connection: Connection[object], method: str, first: str = "") -> bool:
+    """Make the connection's next `commit` or `rollback` bypass psycopg's own method, if possible.
 
     The library still calls that method, so that its listeners run as usual. psycopg's own
     `rollback` would deallocate all prepared statements of the session at each refusal.
+
+    Args:
+        connection: has an open transaction.
+        method: "commit" or "rollback".
+        first: a statement that precedes the end in the same round trip.
+
+    Returns:
+        Whether the method was replaced.
     """
+    pgconn = connection.pgconn
 
     def end() -> None:
         delattr(connection, method)
-        if method == "commit" and connection.pgconn.transaction_status == TransactionStatus.INERROR:
+        if method == "commit" and pgconn.transaction_status == TransactionStatus.INERROR:
             # This must be an error of the driver, because Django rolls back only after those.
             raise InFailedSqlTransaction(f"{COMMIT_HOOK} {HID_DATABASE_ERROR}")
-        if not run_directly(connection, method.upper(), None):
+        script = f"{first}; {method.upper()}" if first else method.upper()
+        if run_directly(connection, script, None):
+            return
+        if first:
+            Cursor(connection).execute(script.encode(), prepare=False)
+        else:
             getattr(connection, method)()
 
-    if type(connection) is Connection:
+    is_intact = pgconn.transaction_status == TransactionStatus.INTRANS
+    is_inherited = getattr(type(connection), method, None) is getattr(Connection, method)
+    if can_replace := is_intact and is_inherited and not pgconn.pipeline_status:
         setattr(connection, method, end)
+    return can_replace
+
+
+def _run_with_parameters(
+    connection: Connection[object], before: list[str], text: str, parameters: Parameters
+) -> Result:
+    """Run some statements without parameters and then `text`, in one round trip."""
+    may_be_script = _MAY_BLOCK and _is_begin_due(connection)
+    if may_be_script and (execute := _execute_prepared(connection, text, parameters)):
+        return _run_script(connection, [*map(str.encode, before), execute])
+    return run_pipeline(connection, [*((each, None) for each in before), (text, parameters)])[-1]
+
+
+def _run_script(connection: Connection[object], statements: list[bytes]) -> Result:
+    """Run statements, and a BEGIN if one is due, in one blocking call; return the last result."""
+    if _is_begin_due(connection):
+        statements = [connection._get_tx_start_command(), *statements]  # noqa: SLF001
+    with connection.lock:
+        result = connection.pgconn.exec_(b"; ".join(statements))
+    _raise_first_error(connection.pgconn, [result])
+    return _result(connection, result)
 
 
 def _is_begin_due(connection: _Driver) -> bool:
@@ -88,8 +135,8 @@ def _is_begin_due(connection: _Driver) -> bool:
     return is_idle and not connection.autocommit
 
 
-def _begin_and_execute(
-    connection: Connection[object], text: str, values: Mapping[str, object]
+def _execute_prepared(
+    connection: Connection[object], text: str, values: Parameters
 ) -> bytes | None:
     """Return the SQL that runs a prepared statement; None if psycopg would not prepare it yet.
 
@@ -98,6 +145,8 @@ def _begin_and_execute(
     a connection may lead to a pooler that renames prepared statements.
     """
     pgconn, cache = connection.pgconn, connection._prepared  # noqa: SLF001
+    if not isinstance(values, dict):
+        return None
     query, names = _numbered(text)
     if not names or pgconn.parameter_status(b"client_encoding") != b"UTF8":
         return None
@@ -115,8 +164,7 @@ def _begin_and_execute(
     cache.maybe_add_to_cache(query, prepare, name)
     if prepare is Prepare.NO:
         return None
-    begin = connection._get_tx_start_command()  # noqa: SLF001
-    return b"%s; EXECUTE %s(%s)" % (begin, name, b",".join(literals))
+    return b"EXECUTE %s(%s)" % (name, b",".join(literals))
 
 
 @lru_cache(maxsize=256)

@@ -49,6 +49,11 @@ class Backend:
     holds_unicode = ""
     # Checks deferred constraints now, and keeps them deferred for other handlers.
     check_deferred = ""
+    # Surround a handler. The second statement fails if the transaction has ended in between.
+    enter_handler = "SAVEPOINT trypact"
+    leave_handler = "RELEASE SAVEPOINT trypact"
+    # Whether every commit fails between these two statements.
+    rejects_early_commits = False
     # Selects the schema in which a session finds the table `:name`.
     find_schema: TextClause
     # Selects the microseconds since 1970-01-01T00:00Z; None for the clock of this process.

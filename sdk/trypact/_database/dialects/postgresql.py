@@ -55,6 +55,14 @@ class PostgreSql(Backend):
         "DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; RAISE SQLSTATE 'TP000';"
         " EXCEPTION WHEN SQLSTATE 'TP000' THEN END $$"
     )
+    # PostgreSQL runs the query of an open cursor WITH HOLD at the commit, which then fails. No
+    # setting has this name, so the query needs no function of trypact to raise an error.
+    enter_handler = (
+        "DECLARE trypact_handler CURSOR WITH HOLD FOR SELECT"
+        " current_setting('a handler must not commit, because trypact ends the local transaction')"
+    )
+    leave_handler = "CLOSE trypact_handler"
+    rejects_early_commits = True
     find_schema = text(
         "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace"
         " WHERE pg_class.oid = to_regclass(quote_ident(:name))"

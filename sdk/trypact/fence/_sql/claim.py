@@ -8,6 +8,10 @@ The claim also records the usual outcome in advance: a new row has the status of
 Confirm or Cancel gives that status to a row in TRIED. `store` corrects the row of any other outcome
 before the commit. So the usual call writes its row only once.
 
+If a handler could commit that success, the claim records `rules.running_row` instead. The table
+below then has the operation's pending status for each status of a success, and a row in TRIED keeps
+its reason behind the mark.
+
 The rules need the row as it was before the claim, but an upsert returns only the new values. The
 former row is therefore inferred from `updated_at`, which equals the time of the claim exactly if
 the claim has recorded an outcome:
@@ -40,6 +44,7 @@ from trypact._database.compiled import Parameters, compiled
 from trypact._database.dialects.postgresql import transaction_settings
 from trypact._database.time_limits import TimeLimits
 from trypact.fence._rules import (
+    RUNNING_REASON,
     WITH_RESULT,
     Claim,
     FenceRow,
@@ -49,6 +54,7 @@ from trypact.fence._rules import (
     decode_row,
     key_of,
     new_row,
+    running_row,
     to_fence_row,
 )
 
@@ -56,15 +62,25 @@ ResultT = TypeVar("ResultT")
 
 # The `reason` of the row that a Confirm or Cancel inserts. It is never committed.
 _WITHOUT_TRY = "claimed without a Try"
+# The other statuses of an inserted row are those of a Confirm or Cancel.
+_OF_TRY_OR_DELIVER = ("TRIED", "TRY_PENDING", "DELIVERED", "DELIVER_PENDING")
+# It must not read `excluded.reason`, which MariaDB overwrites at an assignment to that column.
 _ENDS_TRY = (
-    f"excluded.reason = '{_WITHOUT_TRY}' AND f.status = '{Status.TRIED}'"
+    f"excluded.status NOT IN {_OF_TRY_OR_DELIVER} AND f.status = '{Status.TRIED}'"
     " AND f.action = excluded.action AND f.kind = excluded.kind"
 )
-# The status is set last, because on MySQL an assignment sees the earlier ones.
-_CLAIM_EXISTING = f"""
+_MARK = f"{RUNNING_REASON} "
+_TOUCH = f"""
     updated_at = CASE WHEN {_ENDS_TRY} THEN excluded.updated_at
-        WHEN f.updated_at + 1 = excluded.updated_at THEN f.updated_at + 2 ELSE f.updated_at + 1 END,
-    status = CASE WHEN {_ENDS_TRY} THEN excluded.status ELSE f.status END"""
+        WHEN f.updated_at + 1 = excluded.updated_at THEN f.updated_at + 2
+        ELSE f.updated_at + 1 END"""
+# The status is set last, because on MySQL an assignment sees the earlier ones.
+_SET_STATUS = f"status = CASE WHEN {_ENDS_TRY} THEN excluded.status ELSE f.status END"
+_CLAIM_EXISTING = f"{_TOUCH}, {_SET_STATUS}"
+_MARK_EXISTING, _MARK_EXISTING_IN_MYSQL = (
+    f"{_TOUCH}, reason = CASE WHEN {_ENDS_TRY} THEN {marked} ELSE f.reason END, {_SET_STATUS}"
+    for marked in (f"'{_MARK}' || f.reason", f"CONCAT('{_MARK}', f.reason)")
+)
 _STORE = ", ".join(f"{n} = excluded.{n}" for n in ("status", "result", "reason", "updated_at"))
 
 _COLUMNS = ", ".join(FenceRow._fields)
@@ -77,29 +93,24 @@ class SqlRows:
     """The fence's rows in an open transaction; implements `LocalTransaction`.
 
     Args:
-        transaction: the open transaction.
+        transaction: the open transaction. Unless it `expects_handler`, it is that of statements and
+            counters, which receive the transaction itself, or that of an application.
         sql: the statements for its database.
         limits: those that the claim applies on PostgreSQL; None for no limits.
-        is_guarded: False for statements and counters, which receive the transaction itself.
     """
 
     def __init__(
-        self,
-        transaction: SqlTransaction,
-        sql: "Upserts",
-        limits: TimeLimits | None = None,
-        *,
-        is_guarded: bool = True,
+        self, transaction: SqlTransaction, sql: "Upserts", limits: TimeLimits | None = None
     ) -> None:
         self._transaction = transaction
         self._sql = sql
         self._limits = limits
-        self._is_guarded = is_guarded
+        self.may_commit_early = _may_commit_early(transaction)
         # The claimed rows, as this transaction has written them; None for a row with _WITHOUT_TRY.
         self._written: dict[Key, Row | None] = {}
 
     def claim(self, calls: Sequence[IncomingCall], now_us: int) -> list[Claim]:
-        rows = sorted([_claiming_row(call, now_us) for call in calls])
+        rows = sorted([self._claiming_row(call, now_us) for call in calls])
         before: dict[Key, Row | None] = {}
         for returned in self._sql.claim(self._transaction, rows, self._limits):
             xid, branch_id, action, kind, status, result, reason, updated_at = returned
@@ -107,15 +118,22 @@ class SqlRows:
             row = decode_row(action, kind, status, bytes(result), reason)
             if updated_at != now_us:
                 before[key] = row
-            elif status in (Status.TRIED, Status.DELIVERED) or reason == _WITHOUT_TRY:
+            elif status in _OF_TRY_OR_DELIVER or reason == _WITHOUT_TRY:
                 before[key] = None
             else:
-                before[key] = decode_row(action, kind, Status.TRIED, row.result, reason)
+                former_reason = reason.removeprefix(_MARK)
+                before[key] = decode_row(action, kind, Status.TRIED, row.result, former_reason)
             self._written[key] = None if reason == _WITHOUT_TRY else row
         return [Claim(call, before[key_of(call)]) for call in calls]
 
+    def _claiming_row(self, call: IncomingCall, now_us: int) -> FenceRow:
+        """Return the row that the claim inserts if the branch has none."""
+        new = running_row(call) if self.may_commit_early else new_row(call)
+        row = to_fence_row(key_of(call), new, now_us, call.not_after_us)
+        return row if call.operation in WITH_RESULT else row._replace(reason=_WITHOUT_TRY)
+
     def guard_handler(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
-        if not self._is_guarded:
+        if not self._transaction.expects_handler:
             return handler(self._transaction)
         return self._transaction.guard_handler(handler, subject)
 
@@ -145,10 +163,8 @@ class SqlRows:
         self._transaction.commit()
 
 
-def _claiming_row(call: IncomingCall, now_us: int) -> FenceRow:
-    """Return the row that the claim inserts if the branch has none."""
-    row = to_fence_row(key_of(call), new_row(call), now_us, call.not_after_us)
-    return row if call.operation in WITH_RESULT else row._replace(reason=_WITHOUT_TRY)
+def _may_commit_early(transaction: SqlTransaction) -> bool:
+    return transaction.expects_handler and not transaction.backend.rejects_early_commits
 
 
 # ---------------------------------------------------------------- the SQL of each database
@@ -171,9 +187,8 @@ class Upserts:
         self, transaction: SqlTransaction, rows: Sequence[FenceRow], limits: TimeLimits | None
     ) -> Sequence[_Returned]:
         """Insert the rows or update the existing ones, and return all of them."""
-        return transaction.send(
-            *self._upsert(rows, f"{_CLAIM_EXISTING} RETURNING {_RETURNED}")
-        ).rows
+        update = _MARK_EXISTING if _may_commit_early(transaction) else _CLAIM_EXISTING
+        return transaction.send(*self._upsert(rows, f"{update} RETURNING {_RETURNED}")).rows
 
     def store(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
         """Return the statement that updates claimed rows."""
@@ -240,9 +255,10 @@ class MysqlUpserts(Upserts):
     def claim(
         self, transaction: SqlTransaction, rows: Sequence[FenceRow], limits: TimeLimits | None
     ) -> Sequence[_Returned]:
+        update = _MARK_EXISTING_IN_MYSQL if _may_commit_early(transaction) else _CLAIM_EXISTING
         # MySQL counts an inserted row once and an updated row twice. If the count equals the number
         # of rows, all of them are new, and need not be read.
-        if transaction.send(*self._upsert(rows, _CLAIM_EXISTING)).changed == len(rows):
+        if transaction.send(*self._upsert(rows, update)).changed == len(rows):
             return [(*row[:7], row.updated_at) for row in rows]
         marks, keys = _values([row[:2] for row in rows], self._mark)
         select = f"SELECT {_RETURNED} FROM {self._table} FORCE INDEX (PRIMARY)"
@@ -269,7 +285,7 @@ class MysqlUpserts(Upserts):
 
 _WITHOUT_ALIAS = {
     update: re.sub(r"excluded\.(\w+)", r"VALUES(\1)", update).replace("f.", "")
-    for update in (_CLAIM_EXISTING, _STORE)
+    for update in (_CLAIM_EXISTING, _MARK_EXISTING_IN_MYSQL, _STORE)
 }
 # Escapes of other characters than ASCII would fail in a database with the encoding SQL_ASCII.
 _encode_json = json.JSONEncoder(ensure_ascii=False, default=bytes.hex).encode

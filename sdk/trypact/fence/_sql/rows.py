@@ -90,7 +90,8 @@ class FenceTable(Generic[HandleT]):
         else:
             limits = limits.with_lock_wait((calls and calls[0].lock_wait_ms) or limits.lock_ms)
         with self.transaction(limits) as opened:
-            yield SqlRows(opened, self._upserts, limits, is_guarded=runs_user_code)
+            opened.expects_handler = runs_user_code
+            yield SqlRows(opened, self._upserts, limits)
 
     def join(self, handle: HandleT) -> SqlRows:
         return SqlRows(self.database.join(handle), self._upserts, None)
