@@ -9,6 +9,7 @@ from pathlib import Path
 from tests.support.repository import ROOT
 
 EXAMPLES = ROOT / "examples"
+TEA_SHOP = EXAMPLES / "tea_shop"
 _INDENT = "    "
 
 

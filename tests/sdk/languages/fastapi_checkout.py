@@ -1,5 +1,6 @@
 """Runs the order service of the FastAPI tutorial, whose checkout uses `store=`, as a `Shop`."""
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -8,11 +9,8 @@ import httpx
 from tests.sdk.languages.checkout import CENTS, EXAMPLE, LINES, NO_RESPONSE, Buyer, Response, Shop
 from tests.sdk.languages.next_release import copy_with
 from tests.support.language_services import run_tool
-from tests.support.pages import files, sections
 from tests.support.servers.process import BIN
-
-_PAGE = sections("docs/tutorial/fastapi.md")
-_FILES = files([block for blocks in _PAGE.values() for block in blocks])
+from tests.support.sessions import TEA_SHOP
 
 
 class FastApiShop(Shop):
@@ -34,10 +32,7 @@ class FastApiShop(Shop):
         def for_sqlalchemy(url: str) -> str:
             return url.replace("://", "+psycopg://")
 
-        code = self._folder / "tutorial"
-        code.mkdir()
-        for name in ("actions.py", "payment.py", "database.py", "carts.py", "orders.py"):
-            (code / name).write_text(_FILES[name])
+        code = shutil.copytree(TEA_SHOP, self._folder / "tutorial")
         direct = {"ORDERS_DATABASE": for_sqlalchemy(self.orders_url)}
         run_tool([sys.executable, "database.py"], code, direct)
         self.orders_sql("INSERT INTO product VALUES ('tea', 500), ('cup', 800)")

@@ -1,9 +1,8 @@
 """The services of the FastAPI tutorial on a node, with buyers and a capture of their traffic."""
 
 import http.client
-import itertools
 import json
-import re
+import shutil
 import socket
 import struct
 import sys
@@ -22,6 +21,7 @@ from tests.support.pages import sections
 from tests.support.repository import ROOT
 from tests.support.servers.kubernetes import Node
 from tests.support.servers.podman import Podman, wait_for_containers
+from tests.support.sessions import TEA_SHOP
 
 SERVICES = ("orders", "inventory", "payment")
 # The start of each buyer's name, which is in the payload of each charge.
@@ -37,14 +37,8 @@ _IPV4 = 0x800
 
 
 def build_image(podman: Podman) -> None:
-    """Build the image from the tutorial's files, with the changes that the guide names."""
-    folder = podman.folder / "tea-shop"
-    folder.mkdir()
-    podman.run(sys.executable, "-m", "django", "startproject", "inventory", folder)
-    for block in itertools.chain(*sections("docs/tutorial/fastapi.md").values()):
-        if name := re.match(r"# ([\w/]+\.py)\n", block.text):
-            with (folder / name[1]).open("a") as file:
-                file.write(block.text.replace('run("127.0.0.1:0"', 'run("0.0.0.0:7100"'))
+    """Build the image from the tutorial's files."""
+    folder = shutil.copytree(TEA_SHOP, podman.folder / "tea-shop")
     podman.run(sys.executable, folder / "manage.py", "makemigrations", "inventory")
     (dockerfile,) = (block.text for block in _GUIDE if block.language == "dockerfile")
     podman.derive("tea-shop:1", dockerfile.replace("registry.example/", ""), folder)
@@ -84,7 +78,11 @@ def _adapt(manifest: str, name: str, database_host: str) -> str:
         container["command"] = ["gunicorn", "inventory.wsgi", "--workers=2"]
         container["args"] = ["-c", "python:trypact.contrib.gunicorn"]
         pod["initContainers"][0]["command"] = ["python", "manage.py", "migrate"]
-        database = {"PGHOST": database_host, "PGUSER": "postgres"}
+        database = {
+            "INVENTORY_DATABASE": "tea_inventory",
+            "PGHOST": database_host,
+            "PGUSER": "postgres",
+        }
     else:
         container["command"] = ["python", "payment.py"]
         del container["args"], pod["initContainers"]

@@ -15,15 +15,13 @@ from sqlalchemy import text
 from trypact._client.execution import Execution
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
-from tests.support.pages import files, sections
+from tests.support.sessions import TEA_SHOP
 from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 from tests.timeouts import LONG_S
 
 pytestmark = pytest.mark.parametrize("shop", ["sqlite", "postgresql"], indirect=True)
 
-PAGE = sections("docs/tutorial/fastapi.md")
-FILES = files([block for blocks in PAGE.values() for block in blocks])
 CENTS = 10_000
 PLACED = (200, {"order": 1, "cents": 1_700})
 CHANGED = (409, {"detail": "cart_changed"})
@@ -53,7 +51,8 @@ class Shop:
     def _import(self, name: str) -> Any:
         module = ModuleType(name)
         self._monkeypatch.setitem(sys.modules, name, module)
-        code = FILES[f"{name}.py"].replace("=[orders]", f"=[orders], request_timeout={LONG_S}")
+        code = (TEA_SHOP / f"{name}.py").read_text()
+        code = code.replace("=[orders]", f"=[orders], request_timeout={LONG_S}")
         exec(code, vars(module))
         return module
 

@@ -9,6 +9,7 @@ import pytest
 from tests.support.pages import Block, sections
 from tests.support.repository import ROOT
 from tests.support.sandbox import Sandbox
+from tests.support.sessions import TEA_SHOP
 from tests.support.tutorials import check_commands
 from tests.support.waiting import wait_until
 
@@ -96,20 +97,23 @@ def test_tutorial_without_code_prints_shown_output(tmp_path: Path) -> None:
     check_commands(blocks, "", "", tmp_path)
 
 
-def as_command(block: Block) -> Block:
-    """Turn the text of a file into a command that appends it to the path in its first line."""
-    if block.language not in ("python", "ini"):
-        return block
-    path = block.text.partition("\n")[0].removeprefix("# ")
-    return Block("sh", f"cat >>{path} <<'END'\n{block.text}END\n")
-
-
 def fastapi_tutorial(*, before: str) -> list[Block]:
-    """Return the blocks between the installation and a heading."""
+    """Return the blocks before a heading, with an installation that only copies the example."""
     page = sections("docs/tutorial/fastapi.md")
     headings = list(page)
     selected = headings[headings.index("Install") + 1 : headings.index(before)]
-    return [as_command(block) for heading in selected for block in page[heading]]
+    install = Block("sh", 'cp -r "$EXAMPLES"/tea_shop/. .\n')
+    return [install, *(block for heading in selected for block in page[heading])]
+
+
+@pytest.mark.reads_repository
+def test_fastapi_tutorial_quotes_the_example() -> None:
+    code = "".join(file.read_text() for file in TEA_SHOP.rglob("*.py"))
+    blocks = fastapi_tutorial(before="Next steps")
+    quoted = [block.text for block in blocks if block.language == "python"]
+
+    assert quoted
+    assert [text for text in quoted if text not in code] == []
 
 
 @pytest.mark.curl
