@@ -1,7 +1,7 @@
 """Decides for each request of an HTTP client whether it is a call, a retry, or neither."""
 
-from collections.abc import Iterable, MutableMapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, MutableMapping
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, Self
 from urllib.parse import unquote, urlsplit
 
@@ -18,6 +18,8 @@ from trypact.errors import InvalidRequest
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _URL_FORM = 'without a query or a wildcard, such as "http://account:8000"'
+# The ids of the request objects that are being sent, each with a token of its first sender.
+_in_flight: dict[int, object] = {}
 
 
 class Request(NamedTuple):
@@ -26,6 +28,8 @@ class Request(NamedTuple):
     method: str
     url: str
     headers: MutableMapping[str, Any]
+    # None for a stream, which cannot be compared.
+    body: bytes | str | None
 
     @property
     def description(self) -> str:
@@ -90,11 +94,26 @@ class Propagation:
             remove_headers(redirect.headers)
         if call is not None:
             call.status = None
-            call.targets.append((redirect.method, redirect.url))
+            call.targets.append((redirect.method, redirect.url, redirect.body))
 
     def _is_for_service(self, request: Request) -> bool:
         address = _Address.of(request.url)
         return any(service.contains(address) for service in self._services)
+
+
+@contextmanager
+def sending(request: object) -> Iterator[bool]:
+    """Enclose the sending of a request object, and yield whether it is already being sent.
+
+    The object has room for the headers of only one call, so a concurrent sender needs a copy.
+    """
+    token = object()
+    is_shared = _in_flight.setdefault(id(request), token) is not token
+    try:
+        yield is_shared
+    finally:
+        if not is_shared:
+            del _in_flight[id(request)]
 
 
 def _service_at(url: str, index: int) -> _Address:
@@ -123,13 +142,17 @@ def _is_retry(request: Request) -> bool:
 
     A retry still has the headers of its call. But so does a request object that the application
     sends twice on purpose. It counts as a new call if the first request has succeeded, or if the
-    method or the URL differs.
+    method, the URL or the body differs. After a 401, the body may have new credentials.
     """
     call = _call_in(request)
     if call is None or call.has_succeeded:
         return False
     # A call has no targets if the application has written its headers.
-    return not call.targets or (request.method, request.url) in call.targets
+    return not call.targets or any(
+        (method, url) == (request.method, request.url)
+        and (body == request.body or None in (body, request.body) or call.status == 401)
+        for method, url, body in call.targets
+    )
 
 
 def _start(request: Request) -> CallState | None:
@@ -138,5 +161,5 @@ def _start(request: Request) -> CallState | None:
     if scope.transaction is not None and call is not None:
         scope.transaction.start_request(call)
         call.is_optional &= scope.is_optional
-        call.targets.append((request.method, request.url))
+        call.targets.append((request.method, request.url, request.body))
     return call

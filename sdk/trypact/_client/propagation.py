@@ -66,8 +66,8 @@ class CallState:
     # The future of the last request over a synchronous gRPC channel. Its status is read on demand,
     # because gRPC runs a future's callbacks only after the caller has got the result.
     future: Any = None
-    # The method and URL of each request of a propagating HTTP client, including redirects.
-    targets: list[tuple[str, str]] = field(default_factory=list, repr=False)
+    # The method, URL and body of each request of a propagating HTTP client, including redirects.
+    targets: list[tuple[str, str, bytes | str | None]] = field(default_factory=list, repr=False)
 
     @property
     def last_status(self) -> int | str | None:

@@ -4,12 +4,12 @@ import sys
 import weakref
 from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from types import ModuleType
 from typing import Any, TypeVar
 
-from trypact._client.http_propagation import Propagation, Request
-from trypact._client.propagation import CallState
+from trypact._client.http_propagation import Propagation, Request, sending
+from trypact._client.propagation import CallState, remove_headers
 from trypact.errors import InvalidRequest
 
 __all__ = ["propagate"]
@@ -47,7 +47,7 @@ def propagate(client: ClientT, *, to: Iterable[str]) -> ClientT:
     >>> http.close()
     """
     package = _package_of(client)
-    hooks = _Hooks(Propagation(to), _body_class_of(package))
+    hooks = _Hooks(Propagation(to), package)
     if client in _propagating:
         raise InvalidRequest("client already propagates; list all its services in one call")
     _propagating.add(client)
@@ -76,29 +76,61 @@ class _Sent:
 class _Hooks:
     """The event hooks, which httpx also calls for each redirect and each step of a login."""
 
-    def __init__(self, propagation: Propagation, body_class: type) -> None:
+    def __init__(self, propagation: Propagation, package: ModuleType) -> None:
         self._propagation = propagation
-        self._body_class = body_class
+        self._package = package
+        self._body_class = _body_class_of(package)
 
     def install(self, client: Any, *, is_async: bool) -> None:
         """Add the hooks next to the transport, because others may copy headers or raise errors."""
         client.event_hooks["request"].append(self._prepare if is_async else self._prepare_sync)
         client.event_hooks["response"].insert(0, self._record if is_async else self._record_sync)
+        # No hook can replace a request, or runs after an error.
+        send = self._send if is_async else self._send_sync
+        client.send = partial(send, vars(client).get("send") or partial(_send_of_class, client))
+
+    async def _send(self, send: Any, request: Any, **options: Any) -> Any:
+        with sending(request) as is_shared:
+            return await send(self._copy(request) if is_shared else request, **options)
+
+    def _send_sync(self, send: Any, request: Any, **options: Any) -> Any:
+        with sending(request) as is_shared:
+            return send(self._copy(request) if is_shared else request, **options)
+
+    def _copy(self, request: Any) -> Any:
+        """Return a copy of a request, without the call that the original belongs to."""
+        extensions = {key: each for key, each in request.extensions.items() if key != _EXTENSION}
+        copy = self._package.Request(
+            request.method,
+            request.url,
+            headers=request.headers,
+            stream=request.stream,
+            extensions=extensions,
+        )
+        remove_headers(copy.headers)
+        if isinstance(copy.stream, self._package.ByteStream):
+            copy.read()
+        return copy
+
+    def _parts_of(self, request: Any) -> Request:
+        is_comparable = isinstance(request.stream, self._package.ByteStream)
+        body = b"".join(request.stream) if is_comparable else None
+        return Request(request.method, str(request.url), request.headers, body)
 
     async def _prepare(self, request: Any) -> None:
         if not self._follow_redirect(request):
-            _mark_sent(request, await self._propagation.prepare(_parts_of(request)))
+            _mark_sent(request, await self._propagation.prepare(self._parts_of(request)))
 
     def _prepare_sync(self, request: Any) -> None:
         if not self._follow_redirect(request):
-            _mark_sent(request, self._propagation.prepare_sync(_parts_of(request)))
+            _mark_sent(request, self._propagation.prepare_sync(self._parts_of(request)))
 
     def _follow_redirect(self, request: Any) -> bool:
         """Prepare a request if it follows a redirect, and return whether it does."""
         earlier = request.extensions.get(_EXTENSION)
         if earlier is None or not earlier.is_redirected or earlier.request() is request:
             return False
-        self._propagation.follow(_parts_of(request), earlier.call)
+        self._propagation.follow(self._parts_of(request), earlier.call)
         _mark_sent(request, earlier.call)
         return True
 
@@ -113,8 +145,9 @@ class _Hooks:
             response.stream = self._body_class(response.stream, sent.call)
 
 
-def _parts_of(request: Any) -> Request:
-    return Request(request.method, str(request.url), request.headers)
+def _send_of_class(client: Any, request: Any, **options: Any) -> Any:
+    # Looked up now, because tracing libraries replace the method of the class.
+    return type(client).send(client, request, **options)
 
 
 def _mark_sent(request: Any, call: CallState | None) -> None:

@@ -7,8 +7,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
-from trypact._client.http_propagation import Propagation, Request
-from trypact._client.propagation import CallState
+from trypact._client.http_propagation import Propagation, Request, sending
+from trypact._client.propagation import CallState, remove_headers
 from trypact.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -63,9 +63,13 @@ def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
     def send_in_transaction(request: "PreparedRequest", **options: Any) -> "Response":
         # Looked up now, because tracing libraries replace the method of the class.
         send = earlier_wrapper or partial(type(session).send, session)
-        call = _prepare(propagation, request)
-        with _in_flight(request, call):
-            response = send(request, **options)
+        with sending(request) as is_shared:
+            if is_shared and _outer_of(request) is None:
+                request = request.copy()
+                remove_headers(request.headers)
+            call = _prepare(propagation, request)
+            with _in_flight(request, call):
+                response = send(request, **options)
         if call is not None:
             call.status = response.status_code
             if options.get("stream", session.stream):
@@ -80,13 +84,20 @@ def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
 
 def _prepare(propagation: Propagation, request: "PreparedRequest") -> CallState | None:
     """Write the headers of a request, and return the call that needs its status, if any."""
-    parts = Request(str(request.method), str(request.url), request.headers)
-    outer = _sending.get()
-    # For a redirect, `send` calls itself with a copy of its request, and only copies share `hooks`.
-    if outer is not None and request.hooks is outer.request.hooks:
+    body = request.body or b""
+    comparable = body if isinstance(body, bytes | str) else None
+    parts = Request(str(request.method), str(request.url), request.headers, comparable)
+    if (outer := _outer_of(request)) is not None:
         propagation.follow(parts, outer.call)
         return outer.call
     return propagation.prepare_sync(parts)
+
+
+def _outer_of(request: "PreparedRequest") -> _Sending | None:
+    """Return the request that this one continues, as a redirect or the retry of a hook does."""
+    outer = _sending.get()
+    # For a redirect, `send` calls itself with a copy of its request, and only copies share `hooks`.
+    return outer if outer is not None and request.hooks is outer.request.hooks else None
 
 
 @contextmanager

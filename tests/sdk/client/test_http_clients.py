@@ -1,8 +1,11 @@
 """The propagating clients for httpx and requests, judged by the bank's account."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from contextvars import copy_context
 from typing import Any
 
 import flask
@@ -17,7 +20,7 @@ from trypact import errors
 from trypact._client.propagation import TransactionContext, bind_transaction
 
 from tests.sdk.client.http_seller import serving
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.world import World
 
 
@@ -184,6 +187,77 @@ async def test_http_client_cancels_an_order_that_lacks_a_call(
     assert message in str(raised.value)
     assert (await client.wait("17")).cancelled
     assert world.bank.account == (100, 0)
+
+
+@pytest.mark.parametrize("library", ["httpx", "async httpx", "requests"])
+async def test_http_client_pays_twice_when_one_request_object_is_sent_concurrently(world, library):
+    both_arrived = threading.Barrier(2, timeout=SECONDS_MAX)
+
+    def pay_together(client):
+        both_arrived.wait()
+        return pay(client)
+
+    def order_sync(url):
+        http, request = client_and_request(library, f"{url}/pay")
+        client = trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX)
+        with (
+            http,
+            client,
+            client.transaction("order", requires=["bank"]),
+            ThreadPoolExecutor() as pool,
+        ):
+            first = pool.submit(copy_context().run, http.send, request)
+            wait_until(lambda: both_arrived.n_waiting)
+            assert http.send(request).status_code == first.result().status_code == 200
+
+    with serving(world, pay=pay_together) as url:
+        if library == "async httpx":
+            http, request = client_and_request(library, f"{url}/pay")
+            client = trypact.Client(world.endpoint, request_timeout=SECONDS_MAX)
+            async with http, client, client.transaction("order", requires=["bank"]):
+                await asyncio.gather(http.send(request), http.send(request))
+        else:
+            await asyncio.to_thread(order_sync, url)
+
+    assert world.bank.account == (98, 0)
+
+
+@pytest.mark.parametrize("library", ["httpx", "requests"])
+@pytest.mark.parametrize(
+    ("status", "body", "is_retry"), [(503, b"a", True), (503, b"b", False), (401, b"b", True)]
+)
+async def test_http_client_retries_a_call_only_with_the_same_body(
+    world, library, status, body, is_retry
+):
+    statuses = iter([status])
+
+    def fail_once(client):
+        return next((("", each) for each in statuses), None) or pay(client)
+
+    def order(url):
+        http, request = client_and_request(library, f"{url}/pay")
+        client = trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX)
+        with http, client, client.transaction("order", requires=["bank"]):
+            http.send(request)
+            request.body, request.stream = body, httpx.ByteStream(body)
+            http.send(request)
+
+    with (
+        serving(world, pay=fail_once) as url,
+        nullcontext() if is_retry else pytest.raises(errors.TryUnsettled, match=r"pay \(503\)"),
+    ):
+        await asyncio.to_thread(order, url)
+
+
+def client_and_request(library, url):
+    if library == "requests":
+        session = trypact.contrib.requests.propagate(requests.Session(), to=[url])
+        return session, session.prepare_request(requests.Request("POST", url, data=b"a"))
+    client_class = httpx.AsyncClient if library == "async httpx" else httpx.Client
+    http = client_class(timeout=SECONDS_MAX, verify=False)
+    return trypact.contrib.httpx.propagate(http, to=[url]), http.build_request(
+        "POST", url, content=b"a"
+    )
 
 
 def offline_client(status: int = 200) -> httpx.Client:
