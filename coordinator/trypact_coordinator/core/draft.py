@@ -268,7 +268,22 @@ class Draft:
         wake_at = self._send_due_calls()
         if self.tx.state in SETTLING:
             self._settle_if_done()
+        elif not self.tx.decided:
+            self._record_wait_for_pending_tries()
         return self._result(wake_at)
+
+    def _record_wait_for_pending_tries(self) -> None:
+        """Make the other Tries' results durable before an initiator sends its buyer to pay.
+
+        After a crash these Tries would be sent again, and their failure would cancel a paid order.
+        """
+        # Most transactions have had only OK answers, and so need no search of their timeline.
+        if (
+            any(branch.last_answer is not None for branch in self.branches)
+            and self.current().awaits_only_pending_tries
+            and not self._before.awaits_only_pending_tries
+        ):
+            self.write_forced()
 
     @property
     def _is_suspended(self) -> bool:

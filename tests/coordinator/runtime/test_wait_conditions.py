@@ -92,6 +92,8 @@ def test_pending_condition_holds_when_only_pending_tries_remain(first_seed: int)
             open_ids = {b.spec.id for b in tx.branches if b.state is not BranchState.TRIED}
             assert open_ids <= waiting, f"seed {seed}: the condition holds too early"
         assert holds(states[-1]), f"seed {seed}: the condition never holds"
+        replies = list(map(holds, states))
+        assert replies == sorted(replies), f"seed {seed}: a restart has undone the reply"
 
 
 def test_settlement_is_blocked_by_a_pending_cancel_but_not_by_its_pending_try() -> None:
