@@ -28,6 +28,8 @@ CHECKOUT_RATIOS_MIN = {
 }
 # The loads of Go and Spring on PostgreSQL that must be as fast as in the last release.
 LIBRARY_FORMS = ("", "hot", "saga")
+# A sold-out batch runs its refused calls twice, to prove that none has caused another's refusal.
+SOLD_OUT_BATCH_RATIO_MIN = 0.6
 # Below this multiple of today's plain handlers, batches on MySQL would not be worth their code.
 MYSQL_BATCH_RATIO_MIN = 1.5
 # The rates of plain handlers without `after`, as multiples of those of 0.7.0.
@@ -157,6 +159,9 @@ def _library_comparisons(results: BenchmarkResults) -> Iterator[Budget]:
             for handlers, compared in (("plain", one.plain), ("batch", one.batch)):
                 name = f"{title(load)}, {describe(load)}: {handlers} / in {one.release}"
                 yield at_least(name, compared.ratio, NO_LOSS_RATIO_MIN, "{:.2f} x")
+        elif load.form == "sold_out":
+            name = f"{title(load)}, {describe(load)}: batch / in {one.release}"
+            yield at_least(name, one.batch.ratio, SOLD_OUT_BATCH_RATIO_MIN, "{:.2f} x")
 
 
 def _refusals(results: BenchmarkResults) -> Iterator[Budget]:

@@ -301,6 +301,14 @@ def test_library_budgets_compare_the_turns_of_one_round(
     assert "| 100 → 300 | 1.50 x | 400 → 400 | 0.80 x |" in report.page(run)
 
 
+@pytest.mark.parametrize(("rate", "verdict"), [(70, "met"), (50, "missed")])
+def test_sold_out_batch_handlers_have_a_lower_budget(rate: int, verdict: str) -> None:
+    load = msgspec.structs.replace(USUAL, handler="go", form="sold_out")
+    turns = [results.Transfer(load, each, 2.0, 4.0, {}) for each in (100, 100, 100, rate)]
+
+    assert [one.verdict for one in budgets(libraries.compare([turns]))] == [verdict]
+
+
 @pytest.mark.soak
 @pytest.mark.go
 @pytest.mark.postgres
