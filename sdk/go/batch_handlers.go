@@ -16,7 +16,8 @@ type BatchHandler[Tx, P any] func(ctx context.Context, tx Tx, calls []Call[P]) e
 // A BatchTryHandler is a [BatchHandler] that returns exactly one [Answer] for each call, in any order.
 //
 // If it refuses a call, tx is rolled back, and the handler runs again with only the accepted calls.
-// If that run refuses a call too, the handler receives each call of the batch alone.
+// If that run refuses a call too, the handler receives each call of the batch alone. Several refused
+// calls also run again, and then alone if the handler has written for them.
 type BatchTryHandler[Tx, P any] func(ctx context.Context, tx Tx, calls []Call[P]) ([]Answer, error)
 
 // An Answer is the result or the refusal of one Try in a batch. [Accepted] and [Refused] create it.
@@ -77,6 +78,8 @@ type batchRoute[Tx any] struct {
 	run func(context.Context, Tx, []Envelope) ([]Answer, error)
 	// The last second in which a batch has failed, in Unix time.
 	failedAt atomic.Int64
+	// Whether the last batch has refused several calls without a write.
+	isSoldOut atomic.Bool
 }
 
 func serveBatches[Tx, P any](p *Participant[Tx], at route, handler BatchTryHandler[Tx, P]) {

@@ -3,13 +3,11 @@ package trypact
 import (
 	"bytes"
 	"context"
-	"database/sql"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"net/http"
-	"slices"
 	"strings"
 	"time"
 )
@@ -17,10 +15,6 @@ import (
 // A batch is a request with several calls of one batch handler, which share a local transaction.
 // It handles only successes and refused Tries. Every other call gets no answer, so that the
 // coordinator sends it alone.
-//
-// A handler may have written for a call before it refuses that call, so a run with a refusal never
-// commits. A second transaction reruns the accepted calls and stores the refusals. Both share one
-// commit, because an accepted call may have taken what a refused call lacked.
 
 const (
 	batchHeader     = "Trypact-Batch"
@@ -33,11 +27,7 @@ var (
 	errNotABatch = errors.New("a batch must have 2 to 32 calls of different branches in at " +
 		"most 256 KiB, with the same action, kind, operation, database, fence_id and timeout_ms")
 	errMixedMetadata = errors.New("the calls differ in their metadata, which LocalTransactions may read")
-	errCaughtError   = errors.New("the handler has refused a call, and one of its statements has failed")
 	errNoneClaimed   = errors.New("no call of the batch needs its handler")
-	errRefusals      = errors.New("the handler has refused a call, so its run is rolled back")
-	errRefusedRerun  = errors.New("the handler has refused a call that its first run had accepted")
-	errClaimLost     = errors.New("a call has expired or was answered elsewhere before the rerun")
 )
 
 // decodeCalls returns the calls of a batch, or else the single call. Even after an error it returns
@@ -128,7 +118,6 @@ type batch[Tx any] struct {
 	shared      Envelope // for LocalTransactions: only the fields that hold for all calls
 
 	claimed   []incomingCall
-	refusals  []Answer // of the run that was rolled back
 	callbacks *callbacks
 	answers   map[Key]string
 }
@@ -152,10 +141,7 @@ func (b *batch[Tx]) run(ctx context.Context, limit timeLimit, calls []incomingCa
 	if err := b.fence.checkRollback(ctx, b.shared); err != nil {
 		return err
 	}
-	err = b.commit(ctx, limit, valid, b.runFirst)
-	if err == errRefusals {
-		err = b.commit(ctx, limit, b.claimed, b.rerunAccepted)
-	}
+	err = b.commitWithoutRefusedWrites(ctx, limit, valid)
 	if err != nil || b.fence.isBuiltIn {
 		return err
 	}
@@ -163,10 +149,9 @@ func (b *batch[Tx]) run(ctx context.Context, limit timeLimit, calls []incomingCa
 	return b.checkCommit(ctx)
 }
 
-// commit stores the answers that run returns for the calls, in the same local transaction.
+// commit claims the calls and stores the answers that run returns, in one local transaction.
 func (b *batch[Tx]) commit(
-	ctx context.Context, limit timeLimit, calls []incomingCall,
-	run func(context.Context, Tx, Conn, []incomingCall) ([]Answer, error),
+	ctx context.Context, limit timeLimit, calls []incomingCall, run func(Tx, Conn) ([]Answer, error),
 ) error {
 	logger := b.participant.Logger
 	defer func() { b.callbacks.run(logger) }()
@@ -176,7 +161,10 @@ func (b *batch[Tx]) commit(
 		if err := limit.applyTo(ctx, conn); err != nil {
 			return err
 		}
-		answers, err := run(ctx, tx, conn, calls)
+		if err := b.claim(ctx, conn, calls); err != nil {
+			return err
+		}
+		answers, err := run(tx, conn)
 		if err != nil {
 			return err
 		}
@@ -185,49 +173,6 @@ func (b *batch[Tx]) commit(
 		}
 		return limit.suspend()
 	})
-}
-
-// runFirst claims the calls and runs the handler. It fails with errRefusals if a rerun must follow.
-func (b *batch[Tx]) runFirst(ctx context.Context, tx Tx, conn Conn, calls []incomingCall) ([]Answer, error) {
-	if err := b.claim(ctx, conn, calls); err != nil {
-		return nil, err
-	}
-	answers, err := b.runWithoutCaughtErrors(ctx, tx, conn)
-	if err != nil || !slices.ContainsFunc(answers, Answer.isRefusal) {
-		return answers, err
-	}
-	// This routine fails if an error has aborted or ended the transaction, which may have caused the
-	// refusals. Unlike trypact_end_all, it does not make the run ready for a commit.
-	if _, err := conn.call(ctx, "trypact_try_result", b.claimed[0].argument); err != nil {
-		return nil, err
-	}
-	b.refusals = slices.DeleteFunc(answers, func(a Answer) bool { return !a.isRefusal() })
-	return nil, errRefusals
-}
-
-// rerunAccepted claims the calls of the first run again, and runs the handler without the refused
-// calls. It fails unless all other calls succeed again, because the refusals may depend on them.
-func (b *batch[Tx]) rerunAccepted(ctx context.Context, tx Tx, conn Conn, calls []incomingCall) ([]Answer, error) {
-	if err := b.claim(ctx, conn, calls); err != nil {
-		return nil, err
-	}
-	if len(b.claimed) < len(calls) {
-		return nil, errClaimLost
-	}
-	accepted := slices.DeleteFunc(slices.Clone(calls), func(call incomingCall) bool {
-		return slices.ContainsFunc(b.refusals, func(a Answer) bool { return a.key == call.Key })
-	})
-	if len(accepted) == 0 {
-		return b.refusals, nil
-	}
-	answers, err := b.runHandler(ctx, tx, conn, accepted)
-	if err != nil {
-		return nil, err
-	}
-	if slices.ContainsFunc(answers, Answer.isRefusal) {
-		return nil, errRefusedRerun
-	}
-	return append(answers, b.refusals...), nil
 }
 
 func (b *batch[Tx]) claim(ctx context.Context, conn Conn, calls []incomingCall) error {
@@ -253,36 +198,6 @@ func (b *batch[Tx]) claim(ctx context.Context, conn Conn, calls []incomingCall) 
 		return errNoneClaimed
 	}
 	return nil
-}
-
-// runWithoutCaughtErrors fails if a refusal may follow from the error of another call, such as a
-// duplicate key in a shared INSERT. MySQL continues after it, whereas PostgreSQL aborts the transaction.
-func (b *batch[Tx]) runWithoutCaughtErrors(ctx context.Context, tx Tx, conn Conn) ([]Answer, error) {
-	if conn.dialect != MySQL || b.shared.Operation != OperationTry {
-		return b.runHandler(ctx, tx, conn, b.claimed)
-	}
-	before, err := conn.rollbacks(ctx)
-	if err != nil {
-		return nil, err
-	}
-	answers, err := b.runHandler(ctx, tx, conn, b.claimed)
-	if err != nil || !slices.ContainsFunc(answers, Answer.isRefusal) {
-		return answers, err
-	}
-	after, err := conn.rollbacks(ctx)
-	if err == nil && after != before {
-		return nil, errCaughtError
-	}
-	return answers, err
-}
-
-// rollbacks returns a counter of a MySQL session, which grows when a failed statement is undone.
-func (c Conn) rollbacks(ctx context.Context) (count string, err error) {
-	err = c.queryRow(ctx, "SHOW SESSION STATUS LIKE 'Handler_rollback'").Scan(new(string), &count)
-	if errors.Is(err, sql.ErrNoRows) { // a compatible server may lack it
-		return "", nil
-	}
-	return count, err
 }
 
 // runHandler returns the handler's answers, unless it may have ignored a lock timeout. Only its

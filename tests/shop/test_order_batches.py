@@ -24,6 +24,17 @@ def _reserve(order_id: int, *lines: tuple[int, int]) -> dict[str, Any]:
     return {"order_id": order_id, "lines": wanted}
 
 
+def _answers(
+    harness: ParticipantHarness, operation: str, verb: str, requests: Requests
+) -> dict[str, Any]:
+    """Send a batch, and then alone each refused call that has lost its pieces to another call."""
+    answers = harness.call_batch(operation, verb, requests)
+    alone = [xid for xid in answers if answers[xid] is RUN_INDIVIDUALLY]
+    answers |= {xid: harness.call(operation, verb, requests[xid], xid) for xid in alone}
+    assert all(isinstance(answers[xid], Refused) for xid in alone)
+    return answers
+
+
 def test_batch_gives_the_last_piece_to_one_order(harness_of: HarnessOf) -> None:
     harness = harness_of(harnesses.INVENTORY)
     orders = {"a": _reserve(1, (1, 6)), "b": _reserve(2, (1, 1)), "c": _reserve(3, (1, 1))}
@@ -42,9 +53,9 @@ def test_refused_order_in_a_batch_reserves_nothing(harness_of: HarnessOf) -> Non
     harness = harness_of(harnesses.INVENTORY)
     orders = {"a": _reserve(1, (1, 7), (2, 11)), "b": _reserve(2, (1, 7)), "c": _reserve(2, (2, 1))}
 
-    expected = harness.call_batch("try", "reserve", orders)
+    expected = _answers(harness, "try", "reserve", orders)
 
-    assert expected["a"] == Refused("out_of_stock: tea has 10 left, 11 were requested")
+    assert expected["a"] == Refused("out_of_stock: tea has 0 left, 7 were requested")
     assert isinstance(expected["b"], Ok)
     assert expected["c"] == Refused("already_reserved: order 2 has a stock work order")
 
@@ -186,8 +197,14 @@ def _asked(harness: ParticipantHarness, mix: Mix, seed: int, together: bool) -> 
 
     def ask(operation: str, chosen: Requests) -> dict[str, Any]:
         if together and chosen and operation != "cancel":
-            return harness.call_batch(operation, mix.verb, chosen)
-        return {xid: harness.call(operation, mix.verb, chosen[xid], xid) for xid in chosen}
+            answers = _answers(harness, operation, mix.verb, chosen)
+        else:
+            answers = {xid: harness.call(operation, mix.verb, chosen[xid], xid) for xid in chosen}
+        # A reason names the stock that was left, which depends on when the call has run.
+        return {
+            xid: Refused("") if isinstance(answer, Refused) else answer
+            for xid, answer in answers.items()
+        }
 
     tried = ask("try", requests)
     done = {xid: requests[xid] for xid in requests if isinstance(tried[xid], Ok)}

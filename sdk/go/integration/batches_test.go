@@ -338,6 +338,44 @@ func TestRerunOfABatchHasFreshCallsAndFollowsTheCallbacksOfTheFirstRun(t *testin
 	})
 }
 
+func TestBatchStoresSeveralRefusalsOnlyIfTheDatabaseCountsNoWrite(t *testing.T) {
+	withBatches(t, func(b *batchBank) {
+		var sizes []int
+		var statement string
+		try := func(_ context.Context, tx *sql.Tx, calls []call) (refusals answers, err error) {
+			sizes = append(sizes, len(calls))
+			for _, c := range calls {
+				refusals = append(refusals, trypact.Refused(c, "no"))
+			}
+			_, err = tx.Exec(statement)
+			return refusals, err
+		}
+		trypact.BatchSaga(b.Participant, "bank.none", try, nil)
+		send := func(first int, answer string) {
+			calls := b.calls("try", first, first+1)
+			for i := range calls {
+				calls[i] = with(calls[i], `"action": "bank.none", "kind": "saga"`)
+			}
+			sizes = nil
+			b.expectAnswers(calls, answer, answer)
+		}
+		statement = firstRow
+		// The second batch needs no rerun, unless expectAnswers has to send it again.
+		for first := 0; len(sizes) != 1; first += 2 {
+			if first == 20 {
+				t.Fatalf("each sold-out batch has the runs %v", sizes)
+			}
+			send(first, `{"refused": "no"}`)
+		}
+		statement = "INSERT INTO locks (id) VALUES (77)"
+		send(100, alone)
+		if b.dialect == trypact.PostgreSQL {
+			statement = "SET LOCAL track_counts = off"
+			send(200, alone)
+		}
+	})
+}
+
 func TestBatchStoresNoRefusalUnlessItsRerunSucceeds(t *testing.T) {
 	sendAfterRollback := func(operation string, cents int) func(*batchRun) {
 		return func(r *batchRun) {

@@ -35,9 +35,9 @@ from trypact.errors import (
     NotPending,
     ParticipantError,
     Refuse,
-    RetryLater,
 )
 from trypact.fence import _rules as rules
+from trypact.fence._batch_refusals import BatchRefusals, Trial
 from trypact.fence._cleanup import delete_expired, expired_until, list_expired
 from trypact.fence._inspection import (
     ExpiredListing,
@@ -58,7 +58,7 @@ from trypact.fence._rules import (
     Transition,
     key_of,
 )
-from trypact.fence._store import ClaimHandler, HandleT, LocalTransaction, RowStore, Work, subject_of
+from trypact.fence._store import HandleT, LocalTransaction, RowStore, Work, subject_of
 
 if TYPE_CHECKING:
     from trypact._database.compiled import Schemas
@@ -77,41 +77,6 @@ COMPLETER = "the effect of a completer"
 _ID_PATTERNS = (f"[!-~]{{1,{XID_BYTES_MAX}}}", f"[!-~]{{1,{BRANCH_ID_BYTES_MAX}}}")
 
 ResultT = TypeVar("ResultT")
-
-
-class _DiscardedRun(Exception):
-    """Rolls back a run of a batch handler that has refused or postponed a call.
-
-    Args:
-        claims: the calls of that run.
-        results: the result of each call.
-    """
-
-    def __init__(self, claims: Sequence[Claim], results: Sequence[HandlerResult]) -> None:
-        super().__init__()
-        self._claims = claims
-        self._results = results
-
-    def rerun(
-        self, handler: ClaimHandler[HandleT], claims: Sequence[Claim], handle: HandleT
-    ) -> list[HandlerResult]:
-        """Run the handler for only the accepted calls, and return a result for every call.
-
-        A refusal of the first run may depend on the accepted calls, for example because they took
-        the last stock. So the refusals are valid only if all accepted calls succeed again. If one
-        does not, this raises its HandlerAnswer, and the batch fails.
-        """
-        if claims != self._claims:
-            raise RetryLater(reason="a branch has changed or expired since the first run")
-        results = list(self._results)
-        accepted = [n for n, result in enumerate(results) if not isinstance(result, HandlerAnswer)]
-        if accepted:
-            rerun_results = handler([claims[n] for n in accepted], handle)
-            for n, result in zip(accepted, rerun_results, strict=True):
-                if isinstance(result, HandlerAnswer):
-                    raise result
-                results[n] = result
-        return results
 
 
 def bounded_slow_commit_ms(requested_ms: float) -> int:
@@ -143,6 +108,7 @@ class Fence(Generic[HandleT]):
     def __init__(self, store: RowStore[HandleT], *, now: Callable[[], int] = now_us) -> None:
         self.store = store
         self.now = now
+        self._batch_refusals = BatchRefusals()
 
     # ------------------------------------------------------------ calls
 
@@ -152,9 +118,9 @@ class Fence(Generic[HandleT]):
         One local transaction holds the fence's rows and the handler's writes. The results are in
         the order of the calls.
 
-        If a batch handler refuses or postpones a call, its run is rolled back. A second transaction
-        reruns the accepted calls, and stores the refusals. After any error the calls of a batch get
-        RUN_INDIVIDUALLY, so that a failing call does not affect the others.
+        If a batch handler refuses or postpones a call, its run is rolled back, and `BatchRefusals`
+        chooses further transactions. After any error the calls of a batch get RUN_INDIVIDUALLY, so
+        that a failing call does not affect the others.
 
         A single call is retried if the database aborts it for a concurrent transaction, and raises
         FenceUnavailable and the errors of its handler.
@@ -179,11 +145,11 @@ class Fence(Generic[HandleT]):
         return self.apply_once(calls, refusing)
 
     def _claim_and_commit(
-        self, calls: Sequence[IncomingCall], work: Work[HandleT], *, may_discard: bool = False
+        self, calls: Sequence[IncomingCall], work: Work[HandleT], trial: Trial | None = None
     ) -> list[Transition]:
         """Claim the rows, invoke the handler, and commit. Return the committed transitions.
 
-        With `may_discard`, raises _DiscardedRun if the handler returns a Refuse or a RetryLater.
+        A `trial` surrounds the run of the handler, and may raise to roll it back.
         """
         keys = list(map(key_of, calls))
         if len(set(keys)) < len(keys):
@@ -210,11 +176,9 @@ class Fence(Generic[HandleT]):
             transaction.store(rows, now)
             if new:
                 handler = partial(work.handler, list(new.values()))
-                results = transaction.guard_handler(handler, work.subject or subject_of(calls[0]))
-                # Refusals are examined only after the guard's checks have passed, because a refusal
-                # is invalid if the handler has hidden a database error.
-                if may_discard and any(isinstance(result, HandlerAnswer) for result in results):
-                    raise _DiscardedRun(list(new.values()), results)
+                subject = work.subject or subject_of(calls[0])
+                run = partial(transaction.guard_handler, handler, subject)
+                results = trial(transaction, list(new.values()), run) if trial else run()
                 for (key, claim), result in zip(new.items(), results, strict=True):
                     answered[key] = rules.transition_after_handler(claim, result)
                 transaction.store({key: answered[key].row for key in new}, self.now())
@@ -234,7 +198,7 @@ class Fence(Generic[HandleT]):
             return work.handler(claims, handle)
 
         try:
-            transitions = self._commit_batch(calls, work._replace(handler=note_start_and_invoke))
+            return self._commit_batch(calls, work._replace(handler=note_start_and_invoke))
         except Exception as error:
             is_down = self.store.classify_error(error) is ErrorClass.UNAVAILABLE
             if (is_down or isinstance(error, FenceUnavailable)) and not (
@@ -244,17 +208,13 @@ class Fence(Generic[HandleT]):
                 # Running the calls individually would only make each wait for the same outage.
                 return [FenceUnavailable(driver_message(error))] * len(calls)
             return self.fail_batch(calls, work, error)
-        return [transition.result for transition in transitions]
 
-    def _commit_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[Transition]:
+    def _commit_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
         """Commit a batch without any write of a refused or postponed call."""
-        try:
-            # Statements and counters undo the writes of their refused calls themselves.
-            return self._claim_and_commit(calls, work, may_discard=work.runs_user_code)
-        except _DiscardedRun as discarded:
-            # The traceback would form a reference cycle with this frame.
-            rerun = partial(discarded.with_traceback(None).rerun, work.handler)
-        return self._claim_and_commit(calls, work._replace(handler=rerun))
+        if work.runs_user_code:
+            return self._batch_refusals.answer(self._claim_and_commit, calls, work)
+        # Statements and counters undo the writes of their refused calls themselves.
+        return [transition.result for transition in self._claim_and_commit(calls, work)]
 
     def fail_batch(
         self, calls: Sequence[IncomingCall], work: Work[HandleT], error: Exception

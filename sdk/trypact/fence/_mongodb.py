@@ -435,6 +435,9 @@ class _Transaction(Generic[SessionT]):
             raise
         return result
 
+    def count_writes(self) -> None:
+        return None
+
     def commit(self) -> None:
         _wait(self._session.commit_transaction())
 

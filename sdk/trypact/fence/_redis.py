@@ -699,6 +699,9 @@ class _Transaction:
         # The fence queues its own commands only at the commit.
         return bool(self.handle.command_stack)
 
+    def count_writes(self) -> None:
+        return None
+
     def commit(self) -> None:
         pipeline = self.handle
         subject = self._subject

@@ -68,6 +68,13 @@ class LocalTransaction(Protocol[HandleT_co]):
         """
         ...
 
+    def count_writes(self) -> int | None:
+        """Return a number that changes when this transaction writes a row, after its claim.
+
+        Returns None if the database does not count the writes.
+        """
+        ...
+
     def store(self, rows: Mapping[Key, Row | None], now_us: int) -> None:
         """Write the final values of claimed rows. None means that the branch must have no row."""
         ...

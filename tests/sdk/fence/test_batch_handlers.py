@@ -124,6 +124,70 @@ def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_c
     assert "the batch handler of" not in caplog.text
 
 
+def with_handler(
+    inventory: Inventory, function: Callable[[Call[Move], Any], object], takes: str
+) -> Callable[..., tuple[list[str], list[int]]]:
+    """Return a function that sends a batch of amounts, and returns its answers and run sizes."""
+    sizes: list[int] = []
+    handler = loop_over(function, sizes, takes, is_async=inventory.fence.is_async)
+    inventory.participant.saga(
+        "take", request=Move, handler=batch_handler(handler), compensation=False
+    )
+
+    def send(*amounts: int) -> tuple[list[str], list[int]]:
+        sizes.clear()
+        calls = [new_try("take", Move(1, n))._replace(kind=Kind.SAGA) for n in amounts]
+        return codes(inventory.answers(*calls)), sizes
+
+    return send
+
+
+@every_handle
+def test_valid_call_is_accepted_when_the_handler_writes_before_it_refuses(
+    inventory: Inventory, takes: str
+) -> None:
+    create(inventory, 20)
+    send = with_handler(inventory, take_or_return_refusal, takes)
+
+    # The batch, its refused calls, its accepted calls, and each refused call alone.
+    assert send(1, 2, 99, 3) == (["ok", "ok", "short", "ok"], [4, 2, 2, 1, 1])
+    assert send(99, 4) == (["short", "ok"], [2, 2, 1, 1])
+    assert balances(inventory) == [(10, 0)]
+
+
+def take_if_free(call: Call[Move], handle: Any) -> Refuse | None:
+    connection = handle.connection() if isinstance(handle, Session) else handle
+    n = call.request.n
+    execute(connection, f"UPDATE purse SET free = free - {n} WHERE free >= {n}")
+    return Refuse("short") if n > 20 else None
+
+
+@every_handle
+def test_refusals_share_a_commit_when_the_handler_has_not_written_for_them(
+    inventory: Inventory, takes: str
+) -> None:
+    create(inventory, 20)
+    send = with_handler(inventory, take_if_free, takes)
+
+    assert send(1, 98, 99) == (["ok", "short", "short"], [3, 2, 1])
+    # After such refusals, the first run is counted.
+    assert send(97, 98, 99) == (["short"] * 3, [3])
+    assert send(1, 2) == (["ok", "ok"], [2])
+    assert send(98, 99) == (["short"] * 2, [2, 2])
+
+
+@pytest.mark.parametrize("inventory", ["postgresql"], indirect=True)
+def test_refused_calls_run_alone_when_the_database_counts_no_writes(inventory: Inventory) -> None:
+    def take_uncounted(call: Call[Move], handle: Any) -> Refuse | None:
+        execute(handle, "SET LOCAL track_counts = off")
+        return take_or_return_refusal(call, handle)
+
+    create(inventory, 20)
+    send = with_handler(inventory, take_uncounted, "connection")
+
+    assert send(99, 1) == (["short", "ok"], [2, 2, 1, 1])
+
+
 def on_commit(handle: Any, callback: Callable[[], None]) -> bool:
     """Register a commit hook; return False if the handle has no such hooks."""
     if isinstance(handle, Session):
@@ -168,7 +232,7 @@ def test_refused_or_postponed_call_leaves_no_row_message_or_commit_hook(
     batches = {
         ("refuses", "accepts", "pends"): [3, 2],
         ("accepts", "postpones"): [2, 1],
-        ("refuses", "postpones"): [2],
+        ("postpones", "postpones"): [2],
         ("accepts", "pends"): [2],
         ("refuses",): [1],
     }
@@ -199,8 +263,9 @@ def test_refused_or_postponed_call_leaves_no_row_message_or_commit_hook(
 
 
 @pytest.mark.parametrize("inventory", [*ENGINES, *ASYNC], indirect=True)
-def test_call_is_refused_when_its_unflushed_change_violates_a_constraint(
-    inventory: Inventory,
+@pytest.mark.parametrize("constraint", ["", "CHECK (free >= 0)"], ids=["unchecked", "checked"])
+def test_unflushed_change_of_a_refused_call_affects_no_other_call(
+    inventory: Inventory, constraint: str
 ) -> None:
     class Base(DeclarativeBase):
         pass
@@ -211,19 +276,21 @@ def test_call_is_refused_when_its_unflushed_change_violates_a_constraint(
         free: Mapped[int]
 
     def take_from_entity(call: Call[Move], session: Session) -> Refuse | None:
-        purse = session.get_one(Purse, 1, with_for_update=True)
+        if "purse" not in session.info:  # another query would flush the session
+            session.info["purse"] = session.get_one(Purse, 1, with_for_update=True)
+        purse = session.info["purse"]
         purse.free -= call.request.n
         return Refuse("short") if purse.free < 0 else None
 
-    inventory.sql("CREATE TABLE purse (id INT PRIMARY KEY, free INT CHECK (free >= 0), held INT)")
+    inventory.sql(f"CREATE TABLE purse (id INT PRIMARY KEY, free INT {constraint}, held INT)")
     inventory.sql("INSERT INTO purse VALUES (1, 20, 0)")
     handler = loop_over(take_from_entity, [], "session", is_async=inventory.fence.is_async)
     inventory.participant.message("take", request=Move, handler=batch_handler(handler))
 
-    answers = inventory.answers(*(new_message("take", Move(1, n)) for n in (1, 99)))
+    answers = inventory.answers(*(new_message("take", Move(1, n)) for n in (1, 99, 2)))
 
-    assert codes(answers) == ["ok", "short"]
-    assert balances(inventory) == [(19, 0)]
+    assert codes(answers) == ["ok", "short", "ok"]
+    assert balances(inventory) == [(17, 0)]
 
 
 @pytest.mark.parametrize("inventory", LOCKING, indirect=True)

@@ -98,7 +98,6 @@ def test_fence_needs_one_statement_for_its_claim_and_one_for_results(
 def test_batch_returns_each_kind_of_answer_side_by_side(shop: Shop) -> None:
     def raises(error: Exception) -> Any:
         def handler(connection: Connection) -> bytes:
-            execute(connection, "UPDATE stock SET sellable = 0")
             raise error
 
         return handler
@@ -275,7 +274,7 @@ def test_batch_handler_runs_only_for_calls_without_stored_answer(shop: Shop) -> 
     xids = ["no", "done", "later", "b", "cancelled", "pending", "a"]
     results = run_batch(shop.fence, [batch_call(shop, "try", xid) for xid in xids], together)
 
-    assert sets == [["no", "later", "b", "pending", "a"], ["b", "pending", "a"]]
+    assert sets == [["no", "later", "b", "pending", "a"], ["no", "later"], ["b", "pending", "a"]]
     assert results[:2] == [Refused("no"), Ok(b"result of run 1")]
     assert isinstance(results[2], RetryLater)
     assert results[3:] == [Ok(b"r"), results[4], Pending(), Ok(b"r")]

@@ -1,4 +1,4 @@
-"""A call that a batch handler refuses leaves no writes, in each language and data layer.
+"""A call that a batch handler refuses affects no other call, in each language and data layer.
 
 The Try of `shop.reserve` receives carts as `{"skus": [...]}`. It holds a piece of each sku in turn,
 and refuses the cart at the first sku that is sold out, without undoing the earlier lines. It then
@@ -33,7 +33,8 @@ LAYERS = {
     "go": ["sql", "gorm", "pgx"],
     "java": ["jdbc", "own", "mybatis", "jpa"],
 }
-CUPS, CARTS = 100, 8
+# The number of equal carts in a batch.
+CARTS = 4
 
 
 def start_shop(library: str, server: str, url: str) -> Service:
@@ -65,32 +66,62 @@ def send_as_batch(stock: StockAction, calls: list[str]) -> Answers:
     return [json.loads(record) or stock.post(call) for call, record in pairs]
 
 
-def sell(stock: StockAction, send: Send, *, carts: int, pots: int) -> tuple[set[int], set[int]]:
-    """Order a cup and a pot in each cart, and check the rows and the stored answers.
-
-    Returns the sizes of the runs that have accepted carts, and of the runs that have refused carts.
-    """
-    cup, pot = stock.add_item(CUPS), stock.add_item(pots)
-    cart = json.dumps({"skus": [cup, pot]})
+def order(stock: StockAction, send: Send, carts: list[list[str]]) -> Answers:
+    """Send a Try for each cart, and return the answers after checking that they are stored."""
     fields = {"action": stock.name, "timeout_ms": int(SECONDS_MAX * 1000)}
-    calls = [body("try", secrets.token_hex(8), cart, **fields) for _ in range(carts)]
-
+    payloads = [json.dumps({"skus": skus}) for skus in carts]
+    calls = [body("try", secrets.token_hex(8), payload, **fields) for payload in payloads]
     answers = send(stock, calls)
-
-    accepted = [answer["ok"] for answer in answers if "ok" in answer]
-    refused = [int(answer["refused"]) for answer in answers if "refused" in answer]
-    assert (len(accepted), len(refused)) == (pots, carts - pots), (stock.route, answers)
     assert send_alone(stock, calls) == answers, stock.route
-    assert (stock.row(cup), stock.row(pot)) == ((CUPS - pots, pots), (0, pots)), stock.route
+    return answers
+
+
+def run_sizes(answers: Answers, key: str) -> list[int]:
+    """Return the size of the run behind each answer that has the key "ok" or "refused"."""
+    return [int(answer[key]) for answer in answers if key in answer]
+
+
+# Each scenario returns whether its calls have shared a run, which a slow machine can prevent.
+
+
+def last_pots_are_sold(stock: StockAction, send: Send) -> bool:
+    cup, pot = stock.add_item(100), stock.add_item(CARTS)
+
+    answers = order(stock, send, [[cup, pot]] * 2 * CARTS)
+
+    accepted = run_sizes(answers, "ok")
+    assert len(accepted) == len(run_sizes(answers, "refused")) == CARTS, (stock.route, answers)
+    assert (stock.row(cup), stock.row(pot)) == ((100 - CARTS, CARTS), (0, CARTS)), stock.route
     # A larger number would be a result of the run that was rolled back.
-    assert all(size <= pots for size in accepted), (stock.route, answers)
-    return set(accepted), set(refused)
+    assert max(accepted) <= CARTS, (stock.route, answers)
+    return max(accepted) > 1
 
 
-def sells_in_batches(stock: StockAction, send: Send, pots: int) -> bool:
-    """Whether calls have shared their runs, which a slow machine can prevent."""
-    accepted, refused = sell(stock, send, carts=CARTS, pots=pots)
-    return max(refused) > 1 and accepted != {1}
+def refused_carts_take_the_cups_of_valid_carts(stock: StockAction, send: Send) -> bool:
+    cup, pot = stock.add_item(CARTS), stock.add_item(0)
+
+    answers = order(stock, send, [[cup, pot], [cup]] * CARTS)
+
+    assert [list(answer) for answer in answers] == [["refused"], ["ok"]] * CARTS, stock.route
+    assert stock.row(cup) == (0, CARTS), stock.route
+    return max(run_sizes(answers, "ok")) > 1
+
+
+def refusals_without_writes_share_a_commit(stock: StockAction, send: Send) -> bool:
+    cup, pot = stock.add_item(CARTS), stock.add_item(0)
+
+    mixed = order(stock, send, [[pot], [cup]] * CARTS)
+    sold_out = order(stock, send, [[pot]] * CARTS)
+
+    assert [list(answer) for answer in mixed] == [["refused"], ["ok"]] * CARTS, stock.route
+    return all(max(run_sizes(answers, "refused")) > 1 for answers in (mixed, sold_out))
+
+
+SCENARIOS = (
+    last_pots_are_sold,
+    refusals_without_writes_share_a_commit,
+    refused_carts_take_the_cups_of_valid_carts,
+)
 
 
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
@@ -102,7 +133,7 @@ def sells_in_batches(stock: StockAction, send: Send, pots: int) -> bool:
         pytest.param("java", marks=pytest.mark.maven),
     ],
 )
-def test_batch_handler_leaves_no_writes_of_a_refused_call(
+def test_refused_call_of_a_batch_leaves_no_writes_and_causes_no_refusal(
     library: str, server: str, request: pytest.FixtureRequest
 ) -> None:
     url: str = request.getfixturevalue(f"{server}_url")
@@ -113,6 +144,8 @@ def test_batch_handler_leaves_no_writes_of_a_refused_call(
     with start_shop(library, server, url) as shop:
         for layer in layers:
             stock = StockAction(f"{shop.url}/carts/{layer}", "shop.reserve", url)
-            sell(stock, send_alone, carts=2, pots=1)
-            for pots in (CARTS // 2, 0):
-                wait_until(partial(sells_in_batches, stock, send_together, pots))
+            cup, pot = stock.add_item(1), stock.add_item(0)
+            alone = order(stock, send_alone, [[cup, pot], [cup]])
+            assert alone == [{"refused": "1"}, {"ok": 1}], stock.route
+            for scenario in SCENARIOS:
+                wait_until(partial(scenario, stock, send_together))

@@ -14,7 +14,7 @@ from trypact import Call, Kind, Participant, Refuse, RetryLater, batch_handler
 from trypact._call import IncomingCall
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.batches import KEEPS_WRITES, WRONG_ORDER
+from trypact.testing._conformance_suite.batches import KEEPS_WRITES, REFUSES_VALID_CALL, WRONG_ORDER
 from trypact.testing._conformance_suite.case_run import ActionUnderTest
 from trypact.testing._conformance_suite.cases import CASES
 from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
@@ -55,6 +55,22 @@ def with_savepoints(calls: Calls, connection: sa.Connection) -> list[object]:
 
 def without_savepoints(calls: Calls, connection: sa.Connection) -> list[object]:
     return [take(call, connection) for call in calls]
+
+
+def in_memory(*, checks_first: bool) -> Handler:
+    """Return a handler that decides in a variable, and writes only for the accepted calls."""
+
+    def handler(calls: Calls, connection: sa.Connection) -> list[object]:
+        free = connection.exec_driver_sql("SELECT free FROM stock").scalar_one()
+        results: list[object] = []
+        for call in calls:
+            is_short = free < call.request
+            if not (is_short and checks_first):
+                free -= call.request
+            results.append(Refuse("out_of_stock") if is_short else take(call, connection))
+        return results
+
+    return handler
 
 
 def raising(calls: Calls, connection: sa.Connection) -> list[object]:
@@ -143,6 +159,8 @@ async def results_of(
         (returning(lambda call: "the same"), [NOT_APPLICABLE, NOT_CHECKED]),
         (only_alone, [NOT_APPLICABLE, NOT_CHECKED]),
         (without_savepoints, [PASSED, PASSED]),
+        (in_memory(checks_first=True), [PASSED, PASSED]),
+        (in_memory(checks_first=False), [REFUSES_VALID_CALL, PASSED]),
         (sorting(with_savepoints, lambda call: call.request), [PASSED, WRONG_ORDER]),
         (sorting(raising, lambda call: -call.request), [NOT_APPLICABLE, WRONG_ORDER]),
     ],
@@ -157,7 +175,7 @@ class CommitsRefusals(SqlAlchemyFence):
     """Commits a run with refusals, as a hand-written fence might."""
 
     def _commit_batch(self, calls: Sequence[IncomingCall], work: Any) -> Any:
-        return self._claim_and_commit(calls, work)
+        return [transition.result for transition in self._claim_and_commit(calls, work)]
 
 
 @pytest.mark.parametrize("has_cancel", [True, False])

@@ -102,6 +102,14 @@ class Backend:
     def await_replication(self, send: Send) -> None:
         """Wait until this server has applied all commits of other servers that accept writes."""
 
+    def count_writes(self, send: Send) -> int | None:
+        """Return a number that changes when the open transaction writes a row.
+
+        Returns None if the server does not count the writes. The transaction must have written
+        already, because a count of 0 is taken for a server without counters.
+        """
+        return None
+
     def adapt_text(self, text: str) -> str:
         """Return a compiled statement as the driver needs it."""
         return text

@@ -25,6 +25,9 @@ _LIMIT = """SET @trypact_idle = @@wait_timeout, @trypact_lock = @@innodb_lock_wa
 _RESTORE = """SET wait_timeout = @trypact_idle, innodb_lock_wait_timeout = @trypact_lock,
     @trypact_idle = NULL, @trypact_lock = NULL"""
 _SETTINGS = "SHOW VARIABLES WHERE Variable_name IN ('wsrep_on', 'wsrep_sync_wait', 'sql_mode')"
+# MySQL, unlike MariaDB, also counts the internal temporary tables of a query, as for GROUP BY.
+_WRITES = """SHOW SESSION STATUS
+    WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')"""
 
 
 class MySql(Backend):
@@ -59,6 +62,9 @@ class MySql(Backend):
                 "instances use the same node"
             )
         return 0
+
+    def count_writes(self, send: Send) -> int | None:
+        return sum(int(count) for _, count in send(_WRITES).rows) or None
 
     @contextmanager
     def limited_session(

@@ -39,6 +39,13 @@ _COMMIT_DURABLY = (
 )
 # The first of two parameters that are multiplied.
 _FACTOR = re.compile(r"(%\(\w+\)s|\$\d+)(?=\s*\*\s*(%\(|\$\d))")
+# The query of the routine trypact_count_writes, which explains it.
+_COUNT_WRITES = """SELECT sum(pg_stat_get_xact_tuples_inserted(oid)
+        + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid))
+    FROM pg_class WHERE relkind IN ('r', 'f')
+    HAVING current_setting('track_counts')::boolean AND every(relkind = 'r' OR oid NOT IN (
+        SELECT relation FROM pg_locks
+        WHERE pid = pg_backend_pid() AND locktype = 'relation' AND mode = 'RowExclusiveLock'))"""
 
 
 class PostgreSql(Backend):
@@ -71,6 +78,9 @@ class PostgreSql(Backend):
 
     def examine(self, send: Send, warn: Callable[[str], None]) -> int:
         return int(send("SELECT pg_backend_pid()").rows[0][0])
+
+    def count_writes(self, send: Send) -> int | None:
+        return next((int(count) for (count,) in send(_COUNT_WRITES).rows), 0) or None
 
     def limit_transaction(self, limits: TimeLimits, send: Callable[[str], object]) -> None:
         send(f"SELECT {transaction_settings(limits.lock_ms, limits.idle_ms)}")

@@ -61,6 +61,9 @@ class Sqlite(Backend):
             else:
                 yield from _durable_and_immediate(connection)
 
+    def count_writes(self, send: Send) -> int | None:
+        return int(send("SELECT total_changes()").rows[0][0])
+
     @contextmanager
     def probing_write(self, send: Send) -> Iterator[None]:
         # Even an UPDATE of no row needs the write lock. In a transaction that has already read,

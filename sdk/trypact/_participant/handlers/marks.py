@@ -30,7 +30,8 @@ def batch_handler(handler: MarkedT) -> MarkedT:
 
     A refused or postponed call leaves no writes. If the handler returns a `Refuse` or `RetryLater`,
     all its writes are rolled back, and it runs again with only the accepted calls. If it raises, or
-    refuses a call in that rerun, it runs again for each call individually.
+    refuses a call in that rerun, it runs again for each call individually. Several refused calls
+    also run again, and then individually if it has written for them.
 
     Raises:
         TypeError: the object cannot be marked; decorate the function itself.

@@ -405,6 +405,27 @@ BEGIN
   CALL _trypact_return(answers);
 END $$
 
+-- Returns a number that changes when this transaction writes a row, or NULL if the server does not
+-- count the writes. Only the equality of two results in one transaction has a meaning.
+--
+-- MySQL, unlike MariaDB, also counts the internal temporary tables of a query, as for GROUP BY.
+DROP PROCEDURE IF EXISTS trypact_count_writes $$
+CREATE PROCEDURE trypact_count_writes() SQL SECURITY INVOKER
+BEGIN
+  DECLARE writes BIGINT;
+  -- A compatible server may lack the table.
+  DECLARE CONTINUE HANDLER FOR SQLSTATE '42S02', SQLSTATE '42000' BEGIN END;
+  -- MySQL skips the comments. It would reject the name of MariaDB's table even in a dead branch.
+  IF FALSE /*M! OR TRUE */ THEN
+    SELECT SUM(variable_value) INTO writes FROM /*M! information_schema. */ session_status
+      WHERE variable_name IN ('HANDLER_WRITE', 'HANDLER_UPDATE', 'HANDLER_DELETE');
+  ELSE
+    SELECT SUM(variable_value) INTO writes FROM performance_schema.session_status
+      WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete');
+  END IF;
+  CALL _trypact_return(NULLIF(writes, 0));
+END $$
+
 -- Marks the rows of a batch as running. Its caller must undo that unless `is_claimed` is set.
 -- A Confirm or Cancel also inserts, because the update of a missing row would lock its gap.
 DROP PROCEDURE IF EXISTS _trypact_claim_all $$

@@ -159,6 +159,9 @@ class SqlRows:
     def has_written(self) -> bool:
         return self._transaction.has_written
 
+    def count_writes(self) -> int | None:
+        return self._transaction.backend.count_writes(self._transaction.send)
+
     def commit(self) -> None:
         self._transaction.commit()
 

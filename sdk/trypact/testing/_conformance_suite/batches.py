@@ -38,6 +38,12 @@ KEEPS_WRITES = (
     "rolls them back since 0.7.0. A fence of your own must never commit a handler run that has "
     "refused a call; see docs/reference/http.md#refusals-in-a-batch."
 )
+REFUSES_VALID_CALL = (
+    "A batch has refused a call that succeeds alone, beside calls that are refused. A batch "
+    "handler must change its variables and objects only for a call that it accepts, so check all "
+    "lines of a call before you subtract the first. For a fence of your own, see "
+    "docs/reference/http.md#refusals-in-a-batch."
+)
 WRONG_ORDER = (
     "A call in a batch received the response of another call. A batch handler must return one "
     "result for each call in the order of `calls`, even if it processes them in another order."
@@ -163,10 +169,10 @@ async def _undone_afterwards(
 
 
 async def refusals_in_batch(case: CaseRun) -> None:
-    """A refused call in a batch leaves no writes.
+    """A refused call in a batch leaves no writes, and causes no other refusal.
 
-    The libraries guarantee that, but a hand-written fence may not. The case demands nothing of a
-    handler, so it needs no waiver when it cannot observe such a batch.
+    The libraries undo its writes, but cannot see what it has changed in the handler's variables.
+    The case needs no waiver when the calls of such a batch run individually.
     """
     if case.subject.refused_payload is None:
         if _first_operation(case.subject.kind) is Operation.DELIVER:
@@ -207,19 +213,23 @@ async def _is_restored_alone(
 async def _send_refused(
     case: CaseRun, sender: _Sender, accepted_at: Sequence[int], size: int, *, is_undone: bool
 ) -> Batch:
-    """Check a batch in which only the calls at `accepted_at` may succeed.
-
-    These may be refused too, because they can see the writes of an earlier refused call.
-    """
+    """Check a batch in which only the calls at `accepted_at` may succeed."""
     case.trace.clear()
     before = await case.business_state()
-    batch = await sender.together(_branches(case, accepted_at, size))
+    branches = _branches(case, accepted_at, size)
+    batch = await sender.together(branches)
     for position, answer in enumerate(batch.answers):
         if isinstance(answer, Ok | Pending) and position not in accepted_at:
             raise Failed(WRONG_ORDER)
     # Two accepted calls could also change the state by a lost update, which another case reports.
     if not accepted_at or (is_undone and len(accepted_at) == 1):
         await case.expect_state(before, KEEPS_WRITES)
+    # Of two valid calls, one may rightly lose the last piece to the other.
+    if len(accepted_at) == 1 and isinstance(batch.answers[accepted_at[0]], Refused):
+        payload = branches[accepted_at[0]].payload
+        (answer,) = await sender.alone([case.branch("alone")._replace(payload=payload)])
+        if isinstance(answer, Ok | Pending):
+            raise Failed(REFUSES_VALID_CALL)
     return batch
 
 

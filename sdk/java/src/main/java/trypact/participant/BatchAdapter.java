@@ -3,10 +3,15 @@ package trypact.participant;
 import java.util.ArrayList;
 import java.util.HashSet;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.stream.Stream;
 
-/** Runs a batch handler, for the calls of a batch or as the handler of a single call. */
-record BatchAdapter<P>(BatchHandler<P> handler) implements Handler<P> {
+/**
+ * Runs a batch handler, for the calls of a batch or as the handler of a single call.
+ *
+ * @param isSoldOut whether the last batch has refused several calls without a write
+ */
+record BatchAdapter<P>(BatchHandler<P> handler, AtomicBoolean isSoldOut) implements Handler<P> {
   /** Spring would run the statements of other threads outside the local transaction. */
   @SuppressWarnings("serial")
   private static final class SequentialList<T> extends ArrayList<T> {
@@ -18,6 +23,10 @@ record BatchAdapter<P>(BatchHandler<P> handler) implements Handler<P> {
     public Stream<T> parallelStream() {
       return stream();
     }
+  }
+
+  BatchAdapter(BatchHandler<P> handler) {
+    this(handler, new AtomicBoolean());
   }
 
   @Override

@@ -8,7 +8,8 @@ import java.util.List;
  *
  * <p>If the handler returns a refusal for a Try, its transaction is rolled back, and it runs again
  * with only the accepted calls. After an exception, or a refusal in that rerun, all calls are
- * rolled back, and the coordinator sends each call alone, in a list of one.
+ * rolled back, and the coordinator sends each call alone, in a list of one. Several refused calls
+ * also run again, and then alone if the handler has written for them.
  */
 @FunctionalInterface
 public interface BatchHandler<P> {

@@ -28,28 +28,45 @@ import trypact.participant.Actions.Route;
  * anything else, so that the rules for the other outcomes exist only for single calls.
  *
  * <p>A handler may have written for a call before it refuses that call, so a run with a refusal
- * never commits. A second transaction reruns the accepted calls and stores the refusals. Both share
- * one commit, because an accepted call may have taken what a refused call lacked.
+ * never commits. The last transaction of such a batch reruns the accepted calls and stores the
+ * refusals. Both share one commit, because an accepted call may have taken what a refused call
+ * lacked.
+ *
+ * <p>The writes of one refused call may also have caused the refusal of another. So several
+ * refusals stand only if a run of just these calls refuses them all and writes no row. Otherwise
+ * these calls get no answer, and run alone.
  */
 final class BatchRun<P> {
   /** Rolls back a transaction that has no call for the handler. */
   @SuppressWarnings("serial")
   private static final class NothingClaimed extends RuntimeException {}
 
-  /** Rolls back a first run that has refused a call, and has the facts for the rerun. */
+  /** Rolls back a run, and has the facts for the next transaction. */
   @SuppressWarnings("serial")
   private static final class DiscardedRun extends RuntimeException {
     final List<CallRequest> claimed = new ArrayList<>();
     final Map<CallRequest, String> refusals = new HashMap<>();
 
-    DiscardedRun(List<? extends Call<?>> calls) {
+    // The run has refused all its calls, and the database has counted no write.
+    final boolean isVerified;
+
+    DiscardedRun(List<? extends Call<?>> calls, boolean isVerified) {
       super("the handler has refused a call, so its run is rolled back");
+      this.isVerified = isVerified;
       for (Call<?> call : calls) {
         claimed.add(call.request);
         if (call.isRefused()) {
           refusals.put(call.request, call.refusal);
         }
       }
+    }
+
+    List<CallRequest> accepted() {
+      return claimed.stream().filter(request -> !refusals.containsKey(request)).toList();
+    }
+
+    List<CallRequest> refused() {
+      return claimed.stream().filter(refusals::containsKey).toList();
     }
   }
 
@@ -96,11 +113,38 @@ final class BatchRun<P> {
   }
 
   private Map<CallRequest, String> commitWithoutRefusedWrites() throws Exception {
+    // Counting needs a query before the handler, which pays only if all calls are likely to be
+    // refused.
+    boolean countsWrites = route.batch().isSoldOut().getAndSet(false);
     try {
-      return commit(batch.calls(), this::runFirst);
+      return commit(batch.calls(), (db, loan, calls) -> runTrial(db, loan, calls, countsWrites));
     } catch (DiscardedRun first) {
-      return commit(first.claimed, (db, loan, calls) -> rerunAccepted(first, loan, calls));
+      if (first.refusals.size() == 1) {
+        return rerunAccepted(first.claimed, first.refusals);
+      }
+      DiscardedRun last =
+          countsWrites && first.accepted().isEmpty() ? first : rerunRefused(first.refused());
+      if (!last.isVerified || last.refusals.size() < first.refusals.size()) {
+        return first.accepted().isEmpty() ? Map.of() : rerunAccepted(first.accepted(), Map.of());
+      }
+      route.batch().isSoldOut().set(true);
+      return rerunAccepted(first.claimed, last.refusals);
     }
+  }
+
+  /** Runs the handler with only the refused calls, and rolls back whatever it answers. */
+  private DiscardedRun rerunRefused(List<CallRequest> refused) throws Exception {
+    try {
+      commit(
+          refused,
+          (db, loan, calls) -> {
+            runTrial(db, loan, calls, true);
+            throw new DiscardedRun(calls, false);
+          });
+    } catch (DiscardedRun rerun) {
+      return rerun;
+    }
+    throw new IllegalStateException("LocalTransactions has hidden the exception of its work");
   }
 
   /** Decodes and claims the calls, runs them and stores their answers, in one transaction. */
@@ -124,7 +168,10 @@ final class BatchRun<P> {
    * Throws a {@link DiscardedRun} after a refusal, unless that may follow from the error of another
    * call, such as a duplicate key in a shared INSERT. Then it fails the batch.
    */
-  private void runFirst(Connection db, Loan loan, List<Call<P>> calls) throws Exception {
+  private void runTrial(Connection db, Loan loan, List<Call<P>> calls, boolean countsWrites)
+      throws Exception {
+    // Null if the database has no counters.
+    String writesBefore = countsWrites ? Routines.call(db, "count_writes") : null;
     boolean isTry = batch.first().is(Operation.TRY);
     // MySQL continues after a failed statement, whereas PostgreSQL aborts the transaction.
     boolean countsErrors = isTry && !Routines.isPostgres(db);
@@ -142,17 +189,30 @@ final class BatchRun<P> {
     // This routine fails if the transaction is aborted or has ended. Unlike `trypact_end_all`, it
     // does not make the run ready for a commit.
     Routines.call(db, "try_result", calls.get(0).request.forRoutines());
-    throw new DiscardedRun(calls);
+    boolean isVerified =
+        writesBefore != null
+            && calls.stream().allMatch(Call::isRefused)
+            && writesBefore.equals(Routines.call(db, "count_writes"));
+    throw new DiscardedRun(calls, isVerified);
+  }
+
+  /** Commits the refusals together with a run of the other calls. */
+  private Map<CallRequest, String> rerunAccepted(
+      List<CallRequest> requests, Map<CallRequest, String> refusals) throws Exception {
+    return commit(
+        requests,
+        (db, loan, calls) -> {
+          if (calls.size() < requests.size()) {
+            throw new IllegalStateException(
+                "a call has expired or was answered elsewhere before the rerun");
+          }
+          calls.forEach(call -> call.refusal = refusals.get(call.request));
+          acceptAgain(loan, calls.stream().filter(call -> !call.isRefused()).toList());
+        });
   }
 
   /** Throws unless all accepted calls succeed again, because the refusals may depend on them. */
-  private void rerunAccepted(DiscardedRun first, Loan loan, List<Call<P>> calls) throws Exception {
-    if (calls.size() < first.claimed.size()) {
-      throw new IllegalStateException(
-          "a call has expired or was answered elsewhere before the rerun");
-    }
-    calls.forEach(call -> call.refusal = first.refusals.get(call.request));
-    List<Call<P>> accepted = calls.stream().filter(call -> !call.isRefused()).toList();
+  private void acceptAgain(Loan loan, List<Call<P>> accepted) throws Exception {
     if (!accepted.isEmpty()) {
       runHandler(loan, accepted);
     }

@@ -424,6 +424,33 @@ class BatchTest {
   }
 
   @Test
+  void severalRefusalsAreStoredOnlyIfTheDatabaseCountsNoWrite() throws Exception {
+    var sizes = new ArrayList<Integer>();
+    var participant =
+        serve(
+            calls -> {
+              sizes.add(calls.size());
+              Call<String> first = calls.get(0);
+              if (first.payload().equals("write")) {
+                write(first);
+              } else if (first.payload().equals("stop counting")) {
+                query(first.connection(), "SET LOCAL track_counts = off");
+              }
+              return REFUSE.run(calls);
+            });
+
+    assertEquals(REFUSED + " " + REFUSED, new Batch("", "").send(participant));
+    assertEquals(List.of(2, 2), sizes);
+    // After a sold-out batch, the first run is counted.
+    assertEquals(REFUSED + " " + REFUSED, new Batch("", "").send(participant));
+    assertEquals(List.of(2, 2, 2), sizes);
+    assertEquals(ALONE, new Batch("write", "").send(participant));
+    if (database.isPostgres()) {
+      assertEquals(ALONE, new Batch("stop counting", "").send(participant));
+    }
+  }
+
+  @Test
   void refusalIsNotStoredWhenTheRerunFailsOrRefuses() throws Exception {
     List<BatchHandler<String>> reruns = List.of(REFUSE, loop(Call::pending), calls -> null);
     for (var rerun : reruns) {
