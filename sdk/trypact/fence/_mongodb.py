@@ -52,6 +52,7 @@ from trypact._database.errors import (
 from trypact._database.running_handler import others_allowed
 from trypact._database.time_limits import time_limits
 from trypact._enums import Operation
+from trypact._private_names import require_private
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError, Refuse
 from trypact.fence import _rules as rules
 from trypact.fence._fence import COMPLETER, Fence
@@ -117,6 +118,10 @@ class _Fence(Fence[SessionT]):
             )
         concern = database.client.write_concern.document | database.write_concern.document
         _require_durable("database", concern)
+        session_class = AsyncClientSession if self.is_async else ClientSession
+        for name in ("_process_response", "_unpin"):
+            require_private(session_class, name, "find the errors that a handler has caught")
+        require_private(BaseObject, "_write_concern_for", "keep writes in their transaction")
         _check_writes()
         if self.is_async:
             _record_async_writes()

@@ -1,9 +1,9 @@
 """Local transactions of psycopg 3."""
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import psycopg
 from psycopg import Connection, Cursor
@@ -25,6 +25,7 @@ from trypact._database.errors import (
     is_read_only,
     not_a_connection,
 )
+from trypact._database.loaded_types import is_loaded_type
 from trypact._database.running_handler import running_transaction
 from trypact._database.schema import complete_table
 from trypact._database.time_limits import TimeLimits
@@ -55,7 +56,10 @@ class PsycopgDatabase(SqlDatabase):
         super().__init__(dialect_named("postgresql", "psycopg"))
         self._monitor = DeadlineMonitor(self.backend)
         self._connect = connect
-        self._application_pool = application_pool
+        # Otherwise only a private attribute of each connection would lead to the fence's pool.
+        owner = getattr(connect, "__self__", None)
+        is_pool = is_loaded_type(owner, "psycopg_pool", "ConnectionPool")
+        self._known_pools = [pool for pool in (application_pool, is_pool and owner) if pool]
 
     @contextmanager
     def begin(
@@ -63,7 +67,7 @@ class PsycopgDatabase(SqlDatabase):
     ) -> Iterator[SqlTransaction]:
         # The driver's own BEGIN has the connection's isolation level.
         with self._connection(limits, autocommit=False) as connection:
-            transaction = PsycopgTransaction(connection, self._application_pool)
+            transaction = PsycopgTransaction(connection, self._known_pools)
             try:
                 if read_committed:
                     transaction.send(SET_READ_COMMITTED)
@@ -132,11 +136,9 @@ class PsycopgTransaction(SqlTransaction):
 
     handle: Connection[object]
 
-    def __init__(
-        self, connection: Connection[object], application_pool: "ConnectionPool | None" = None
-    ) -> None:
+    def __init__(self, connection: Connection[object], known_pools: Sequence[Any] = ()) -> None:
         super().__init__(connection, dialect_named("postgresql", "psycopg"), SYNC_PSYCOPG)
-        self._application_pool = application_pool
+        self._known_pools = known_pools
 
     @property
     def driver_connection(self) -> Connection[object]:
@@ -155,7 +157,7 @@ class PsycopgTransaction(SqlTransaction):
     @contextmanager
     def _watched(self) -> Iterator[None]:
         with ExitStack() as watches:
-            for pool in (getattr(self.handle, "_pool", None), self._application_pool):
+            for pool in {getattr(self.handle, "_pool", None), *self._known_pools}:
                 if pool is not None:
                     watches.enter_context(_watched_pool(pool))
             yield
