@@ -72,6 +72,7 @@ class TableDefinition:
         key_order: the columns of all unique indexes, beginning with those of the primary key.
         engine: the storage engine of MySQL; "" if it is unknown, and in other databases.
         starts_snapshot: whether reading it has fixed the snapshot of the open transaction.
+        is_unchanged_sql: on PostgreSQL, a condition that holds while its columns keep their types.
     """
 
     columns: Mapping[str, Column]
@@ -79,6 +80,7 @@ class TableDefinition:
     key_order: tuple[str, ...] = field(default=(), compare=False)
     engine: str = field(default="", compare=False)
     starts_snapshot: bool = field(default=False, compare=False)
+    is_unchanged_sql: str = field(default="", compare=False)
 
 
 def read_table(send: Send, dialect: str, name: Sequence[str]) -> TableDefinition | None:
@@ -100,6 +102,7 @@ def read_table(send: Send, dialect: str, name: Sequence[str]) -> TableDefinition
         tuple(dict.fromkeys(indexed)),
         found.engine,
         found.starts_snapshot,
+        found.is_unchanged_sql,
     )
 
 
@@ -132,6 +135,7 @@ class _Definition(NamedTuple):
     partial_keys: Sequence[Sequence[str]] = ()
     engine: str = ""
     starts_snapshot: bool = False
+    is_unchanged_sql: str = ""
 
 
 def quoted(name: Sequence[str], quote: str) -> str:
@@ -141,6 +145,10 @@ def quoted(name: Sequence[str], quote: str) -> str:
 
 # ---------------------------------------------------------------- PostgreSQL
 
+# The names and types of a table's columns, as one text.
+_POSTGRESQL_TYPES = """(SELECT string_agg(concat_ws(' ', attname, atttypid, atttypmod), ','
+    ORDER BY attnum) FROM pg_attribute
+    WHERE attrelid = to_regclass($name${table}$name$) AND attnum > 0)"""
 # The recursion follows a domain to its base type. Only a nondeterministic collation of ICU with a
 # strength below 3 ignores case.
 _POSTGRESQL_COLUMNS = """WITH RECURSIVE typed AS (
@@ -155,7 +163,8 @@ SELECT CAST(attname AS text), format_type(atttypid, atttypmod), NOT attnotnull,
         SELECT FROM pg_collation c WHERE c.oid = attcollation AND NOT collisdeterministic
             AND CAST(to_json(c) AS text) ~* 'level[12]|primary|secondary'),
     'ALTER TABLE ' || CAST(CAST(attrelid AS regclass) AS text) || ' ALTER ' || quote_ident(attname)
-        || ' TYPE text COLLATE "default"'
+        || ' TYPE text COLLATE "default"',
+    {types}
 FROM typed JOIN pg_type t ON t.oid = atttypid AND typtype <> 'd' ORDER BY attnum"""
 _POSTGRESQL_KEYS = """SELECT CAST(json_agg(attname ORDER BY place) AS text),
     bool_and(indpred IS NULL AND indexprs IS NULL)
@@ -167,16 +176,17 @@ GROUP BY indexrelid, indisprimary ORDER BY indisprimary DESC, indexrelid"""
 
 def _read_postgresql(send: Send, name: Sequence[str]) -> _Definition:
     table = quoted(name, '"')
+    types = _POSTGRESQL_TYPES.format(table=table)
+    rows = send(_POSTGRESQL_COLUMNS.format(table=table, types=types)).rows
     columns = [
         Column(column, type_, is_nullable, ignores_case, alter if ignores_case else "")
-        for column, type_, is_nullable, ignores_case, alter in send(
-            _POSTGRESQL_COLUMNS.format(table=table)
-        ).rows
+        for column, type_, is_nullable, ignores_case, alter, _ in rows
     ]
+    is_unchanged = f"{types} = $name${rows[0][-1]}$name$" if rows else ""
     indexes = send(_POSTGRESQL_KEYS.format(table=table)).rows
     keys = [json.loads(key) for key, is_whole in indexes if is_whole]
     partial_keys = [json.loads(key) for key, is_whole in indexes if not is_whole]
-    return _Definition(columns, keys, partial_keys)
+    return _Definition(columns, keys, partial_keys, is_unchanged_sql=is_unchanged)
 
 
 # ---------------------------------------------------------------- MySQL and MariaDB

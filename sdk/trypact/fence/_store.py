@@ -35,6 +35,8 @@ class LoneStatement(NamedTuple):
     # The `Row.effect` that a Try stores. For a Confirm or Cancel, the effect that the stored row
     # must have. "" for none.
     effect: str = ""
+    # An SQL condition without which the call needs a transaction; "" for none.
+    condition: str = ""
 
 
 class LocalTransaction(Protocol[HandleT_co]):

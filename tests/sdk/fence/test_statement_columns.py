@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql, sqlite
-from trypact import Participant, Places, statement
+from trypact import Participant, Places, counter, statement
 from trypact._call import Ok, Refused
 from trypact._database.dialects import backend_of
 from trypact._participant.sql.null_operands import null_operands
@@ -103,6 +103,9 @@ ROUNDED = [
     "INSERT INTO account (fee, id, free) SELECT 0, 2, :rate FROM stock WHERE sku = 'a'",
     "INSERT INTO account (id, free) (SELECT 2, :rate)",
     "INSERT INTO account (id, free) VALUE (2, :rate)",
+    "INSERT INTO account (id, free) SELECT 2, fine FROM (SELECT :rate AS fine) AS new",
+    "INSERT INTO account (id, free) SELECT * FROM (SELECT 2 AS id, :rate AS fine) AS new",
+    *updates("free = free + (SELECT fine FROM (SELECT :rate AS fine) AS new WHERE fine > 0)"),
     ACCOUNT.update().values(free=ACCOUNT.c.free + sa.bindparam("rate")),
     ACCOUNT.insert().values(id=2, cents=sa.bindparam("price")),
 ]
@@ -117,6 +120,7 @@ EXACT = [
     *updates("rough = GREATEST(rough, :weight)", "free = COALESCE(:price / :n, free)"),
     "INSERT INTO account SELECT *, :rate FROM stock",
     "INSERT INTO account SELECT s.*, :rate FROM stock s",
+    "INSERT INTO account (free, fee) SELECT * FROM (SELECT :price AS fee, :rate AS free) AS new",
     "UPDATE account SET cents = cents + :n WHERE free > :rate",
     "INSERT INTO account VALUES (2, :price, :n, :rate, :weight)",
 ]
@@ -170,6 +174,31 @@ def test_action_runs_as_soon_as_its_column_has_the_declared_places(inventory: In
     inventory.sql(f"ALTER TABLE account {change} DECIMAL(12, 4)")
     assert inventory.answers(call("try", "z", PAYMENT, verb)) == [Ok()]
     assert inventory.sql("SELECT free FROM account") == [(Decimal("11.005"),)]
+
+
+@on(["postgresql", "psycopg", "asyncpg", "django postgresql"])
+@pytest.mark.parametrize("form", ["statement", "counter"])
+def test_lone_call_fails_when_a_migration_has_narrowed_its_column(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    monkeypatch.setattr("trypact._participant.sql.columns.AGE_MAX_S", 0)
+    create_account(inventory)
+    inventory.sql('ALTER TABLE account ADD "100%" INT')
+    if form == "statement":
+        verb = declare(inventory, Payment, statement(*updates("fee = fee - :rate")))
+    else:
+        verb = "take"
+        fee = counter.take("account", key={"id": "n"}, column="fee", amount="rate")
+        inventory.participant.tcc(verb, request=Payment, handler=fee)
+    payment = PAYMENT | {"rate": "0.005"}
+    assert inventory.together(call("try", "x", payment, verb)) == [Ok()]
+    assert inventory.together(call("try", "y", payment, verb)) == [Ok()]
+
+    inventory.sql("ALTER TABLE account ALTER fee TYPE NUMERIC(12, 2)")
+    (refusal,) = inventory.answers(call("try", "z", payment, verb))
+
+    assert "numeric(12,2)" in refusal.reason
+    assert inventory.sql("SELECT fee FROM account") == [(Decimal("0.99"),)]
 
 
 @on(["postgresql", "mariadb"])

@@ -65,6 +65,46 @@ def test_reader_finds_the_table_key_and_operands_behind_the_syntax_of_each_diale
             assert null_operands(parsed, backend.functions_skipping_null) == {"tip"}, sql
 
 
+UPSERT = "INSERT INTO account (id, n) {} ON DUPLICATE KEY UPDATE n = {}"
+ON_CONFLICT = "INSERT INTO account (id, n) {} ON CONFLICT (id) DO UPDATE SET n = {}"
+JOINED = "UPDATE account SET n = {} FROM {} WHERE id = 1"
+INSERTED = "INSERT INTO account (id, n) {}"
+# Whether each statement would compute NULL from a null `:tip`, which reaches it by another name.
+FOLLOWED = [
+    ("mysql", UPSERT.format("VALUES (1, 0), (2, :tip)", "n + VALUES(n)"), True),
+    ("mysql", UPSERT.format("VALUES (1, :tip)", "n + VALUE(n)"), True),
+    ("mysql", UPSERT.format("VALUES (1, :tip) AS new (a, b)", "n + b"), True),
+    ("mysql", UPSERT.format("VALUES (1, 0), (2, :tip) AS new (a, b)", "n + new.b"), True),
+    ("mysql", UPSERT.format("VALUES (:tip, 1) AS new (a, b)", "n + b"), False),
+    ("mysql", UPSERT.format("VALUES (1, :tip) AS new (a, b)", "n + COALESCE(b, 0)"), False),
+    ("mysql", "UPDATE account JOIN (SELECT 0 AS b UNION SELECT :tip) new SET n = n + b", True),
+    ("mysql", UPSERT.format("SELECT * FROM (SELECT 1 AS a, :tip AS b) new", "n + new.b"), True),
+    ("mysql", UPSERT.format("SELECT * FROM (SELECT 1 AS a, :tip AS b) new", "n + VALUES(n)"), True),
+    ("postgresql", ON_CONFLICT.format("VALUES (1, 0), (2, :tip)", "1 + excluded.n"), True),
+    ("postgresql", JOINED.format("n + new.b", "(SELECT :tip AS b) AS new"), True),
+    ("postgresql", JOINED.format("n + b", "(VALUES (1, 0), (2, :tip)) AS new (a, b)"), True),
+    ("postgresql", JOINED.format("n + c", "(SELECT b AS c FROM (SELECT :tip AS b) x) y"), True),
+    ("postgresql", JOINED.format("n + b", "bank, LATERAL (SELECT :tip AS b) new"), True),
+    ("postgresql", INSERTED.format("WITH new (b) AS (SELECT :tip) SELECT 1, 1 + b FROM new"), True),
+    ("sqlite", JOINED.format("n + column2", "(VALUES (1, :tip)) AS new"), True),
+    ("postgresql", JOINED.format("new.n", "(SELECT :tip AS n) AS new"), False),
+    ("postgresql", JOINED.format("n + a", "(VALUES (1, :tip)) AS new (a, b)"), False),
+    ("postgresql", JOINED.format("n + b", "(SELECT COALESCE(:tip, 0) AS b) AS new"), False),
+    ("postgresql", JOINED.format("n + b", "(SELECT :tip AS b) AS new") + " AND b > 0", False),
+    ("postgresql", JOINED.format("n + b", "(SELECT :tip AS b WHERE :tip IS NOT NULL) new"), False),
+    ("postgresql", JOINED.format("(SELECT 1 + b FROM bank)", "(SELECT :tip AS b) AS new"), False),
+]
+
+
+def test_reader_follows_a_parameter_through_upserts_and_derived_tables() -> None:
+    for dialect, sql, is_operand in FOLLOWED:
+        backend = backend_of(dialect)
+        parsed = parse(statement(sql).declared, backend)
+
+        assert bool(null_operands(parsed, backend.functions_skipping_null)) is is_operand, sql
+        assert all(one.column.tables for one in parsed.assignments), sql
+
+
 def test_reader_gets_a_statement_of_core_with_the_quotes_of_each_dialect() -> None:
     table = sa.table("order", sa.column("key"), sa.column("buyer's cents"))
     cents = table.c["buyer's cents"]

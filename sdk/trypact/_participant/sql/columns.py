@@ -56,6 +56,9 @@ class Catalog:
             # Without a key, the table may be a view, or one whose definition the user cannot read.
             if with_rules and definition and definition.unique_keys:
                 self.rules[table] = read_update_rules(connection.send, dialect, name)
+        # On PostgreSQL, a condition that holds while all columns keep their types.
+        conditions = (table.is_unchanged_sql for table in self.tables.values() if table)
+        self.is_unchanged_sql = " AND ".join(filter(None, conditions))
 
     def column(self, name: Expression, position: int = 0) -> tuple[TableName, Column] | None:
         """Return the column of a name with its table; None for any other expression."""
@@ -97,7 +100,7 @@ class Planner(Generic[PlansT]):
         return self.renewed(database, read)
 
     def latest(self, database: str, read: Read) -> PlansT:
-        """Return plans of any age, for a call that should take only one round trip."""
+        """Return plans of any age, for a call that tests `Catalog.is_unchanged_sql` itself."""
         known = self._plans.get(database)
         return known[0] if known else self.renewed(database, read)
 

@@ -27,7 +27,7 @@ from trypact._participant.sql.counter_columns import (
 from trypact._participant.sql.counter_declaration import CounterDeclaration, Meaning
 from trypact._participant.sql.counter_plan import CounterPlan, Line, lines_of, may_need_trial
 from trypact._participant.sql.counter_sql import NO_CHANGE, CounterSql
-from trypact._participant.sql.execution import AFTER_TRY, Execution
+from trypact._participant.sql.execution import AFTER_TRY, Execution, require_columns
 from trypact._participant.sql.problems import FirstWarnings, Problem, UnfitTable
 from trypact.errors import Refuse, RetryLater
 from trypact.fence._store import LoneStatement
@@ -191,9 +191,11 @@ class CounterAction:
         needs_rules = may_need_trial(self.sql, call.operation)
         find = self._planner.current if needs_rules else self._planner.latest
         lines = lines_of(self._declared, call.request)
-        run = find(call.database, fence.read)[call.operation].only_run(lines)
+        plan = find(call.database, fence.read)[call.operation]
+        run = plan.only_run(lines)
         effect = "" if call.operation is Operation.DELIVER else self._effect_of(lines)
-        return LoneStatement(run.sql, run.values, "", effect) if run else None
+        condition = require_columns(call, plan.catalog)
+        return LoneStatement(run.sql, run.values, "", effect, condition) if run else None
 
     # ------------------------------------------------------------ effects
 

@@ -226,6 +226,7 @@ class CounterColumns:
         self._declared = declared = sql.declared
         self._dialect = catalog.dialect
         self._table = self._safe_table(catalog)
+        self.catalog = catalog
         self.backend = catalog.backend
         self.places = fields.places
         self.key = {name: self._key_column(name, fields) for name in declared.key}

@@ -88,6 +88,7 @@ class CounterPlan(Plan):
         self._operation = operation
         self._change = sql.changes[operation]
         self._statement = sql.statements[operation]
+        self.catalog = columns.catalog
         self._columns = columns
         self._warnings = warnings
         self._fixed = {sql.where[name]: value for name, value in columns.fixed_values.items()}

@@ -16,6 +16,7 @@ from trypact._database.compiled import compiled
 from trypact._database.dialects import Backend
 from trypact._database.queries import Result
 from trypact._enums import Operation
+from trypact._participant.sql.columns import Catalog
 from trypact.errors import Refuse
 
 # These operations have to finish whatever their Try has accepted.
@@ -149,6 +150,15 @@ def send(
             script += [(one, None) for one in end if one]
     results = connection.send_together(script)
     return [text.converted(results[position]) for position, text in positions]
+
+
+def require_columns(call: Call[object], catalog: Catalog) -> str:
+    """Return the `LoneStatement.condition` of a call whose checks have used a catalog.
+
+    A migration may have narrowed a column since then. The condition detects that without the round
+    trips of reading the catalog again.
+    """
+    return "" if call.operation in AFTER_TRY else catalog.is_unchanged_sql
 
 
 def lock_order(table: str, key: Iterable[object], backend: Backend) -> tuple[object, ...]:

@@ -4,12 +4,12 @@ Comments, strings and quoted names differ between the databases, so a reader wit
 miss a part of a statement, which then escapes all checks. For the same reason, a statement is
 rejected unless it was understood completely.
 
-Only this module imports sqlglot, so that a service without statements does not load it.
+Only this module and `derived_tables` import sqlglot, so that a service without statements does not
+load it.
 """
 
 import re
 from collections.abc import Collection, Iterator
-from typing import Any, TypeAlias
 
 import sqlglot
 from sqlglot import exp
@@ -17,6 +17,7 @@ from sqlglot.errors import ParseError, SqlglotError
 from sqlglot.tokens import Token, TokenType  # type: ignore[attr-defined]
 
 from trypact._database.adapters.sql_text import reads_clock
+from trypact._participant.sql.derived_tables import Node, origins_of, rows_of, values_of
 from trypact._participant.sql.expressions import (
     Assignment,
     Expression,
@@ -26,9 +27,6 @@ from trypact._participant.sql.expressions import (
     TableName,
     pairs_of,
 )
-
-# A node of sqlglot's tree, whose children have no static types.
-_Node: TypeAlias = Any
 
 # SQLAlchemy's name of a dialect -> sqlglot's.
 _DIALECTS = {"postgresql": "postgres", "mysql": "mysql", "sqlite": "sqlite"}
@@ -175,12 +173,14 @@ def _mark_interval_columns(tokens: list[Token]) -> None:
 class _Reader:
     """Converts the tree of one statement."""
 
-    def __init__(self, root: _Node, dialect: str) -> None:
+    def __init__(self, root: Node, dialect: str) -> None:
         self._root = root
         self._dialect = dialect
         self._parsed = ParsedStatement(root.key.upper(), has_where=bool(root.find(exp.Where)))
         # The ids of the nodes that were read as stored or returned values.
         self._taken: set[int] = set()
+        # The values of an INSERT, without the assignments of its upsert.
+        self._inserted_values: list[Assignment] = []
 
     def read(self) -> ParsedStatement:
         root, parsed = self._root, self._parsed
@@ -200,25 +200,25 @@ class _Reader:
         parsed.variables = [each.sql() for each in variables]
         return parsed
 
-    def _read_insert(self, target: _Node) -> None:
+    def _read_insert(self, target: Node) -> None:
         root, parsed = self._root, self._parsed
         names = [each.name for each in root.this.expressions] or target.alias_column_names
-        rows = list(_rows_of(root.expression))
+        rows = list(rows_of(root.expression))
         for row in rows:
-            for position, value in enumerate(row.expressions):
-                if value.is_star:
-                    # After `*` or `table.*`, the position of a value does not show its column.
-                    break
+            for position, value in enumerate(values_of(row)):
                 name = names[position].lower() if position < len(names) else ""
                 column = Expression(Form.NAME, name, (), (parsed.tables[0],))
-                parsed.assignments.append(Assignment(column, self._take(value), position))
+                # A value behind `*` stays a part of its derived table, which an upsert may read.
+                read = self._take if value.parent is row else self._expression
+                self._inserted_values.append(Assignment(column, read(value), position))
+        parsed.assignments += self._inserted_values
         if conflict := root.args.get("conflict"):
             self._read_assignments(conflict.expressions)
             parsed.updates_duplicates = bool(conflict.args.get("duplicate"))
             is_one_row = len(rows) == 1 and not rows[0].args.get("from_")
             parsed.upserts_one_row = parsed.updates_duplicates and is_one_row
 
-    def _read_assignments(self, equations: list[_Node]) -> None:
+    def _read_assignments(self, equations: list[Node]) -> None:
         for equation in equations:
             if not isinstance(equation, exp.EQ):
                 raise NotUnderstood("an assignment")
@@ -229,13 +229,13 @@ class _Reader:
             if not isinstance(equation.this, exp.Tuple):
                 self._taken.add(id(equation.expression))
 
-    def _take(self, node: _Node) -> Expression:
+    def _take(self, node: Node) -> Expression:
         expression = self._expression(node)
         self._taken.add(id(node))
         return expression
 
-    def _table(self, table: _Node) -> TableName:
-        def name_of(identifier: _Node) -> str:
+    def _table(self, table: Node) -> TableName:
+        def name_of(identifier: Node) -> str:
             is_folded = self._dialect == "postgresql" and not identifier.quoted
             return str(identifier.name.lower() if is_folded else identifier.name)
 
@@ -244,17 +244,17 @@ class _Reader:
             schema and name_of(schema), name_of(table.this), table.alias_or_name.lower()
         )
 
-    def _expression(self, node: _Node) -> Expression:
+    def _expression(self, node: Node) -> Expression:
         if node is None or id(node) in self._taken:
             return _NOTHING
         if isinstance(node, exp.Paren | exp.Alias | exp.Where | exp.Not):
             return self._expression(node.this)
         return self._leaf(node) or self._operator(node) or self._call(node) or self._other(node)
 
-    def _of(self, form: Form, text: str, *arguments: _Node) -> Expression:
+    def _of(self, form: Form, text: str, *arguments: Node) -> Expression:
         return Expression(form, text, tuple(map(self._expression, arguments)))
 
-    def _leaf(self, node: _Node) -> Expression | None:
+    def _leaf(self, node: Node) -> Expression | None:
         match node:
             case exp.Placeholder() if node.name.startswith(_PREFIX):
                 return Expression(Form.PARAMETER, node.name.removeprefix(_PREFIX))
@@ -271,7 +271,7 @@ class _Reader:
                 return Expression(Form.NAME, node.name.lower())
         return None
 
-    def _operator(self, node: _Node) -> Expression | None:
+    def _operator(self, node: Node) -> Expression | None:
         match node:
             case exp.Neg():
                 return self._of(Form.OPERATOR, "-", None, node.this)
@@ -289,14 +289,14 @@ class _Reader:
                 return self._of(Form.OPERATOR, _OPERATORS[type(node)], node.this, node.expression)
         return None
 
-    def _call(self, node: _Node) -> Expression | None:
+    def _call(self, node: Node) -> Expression | None:
         match node:
             case exp.Case():
                 return Expression(Form.CALL, "CASE", tuple(self._branches(node)))
             case exp.Select():
                 clauses = (each for each in _children(node) if each.arg_key != "expressions")
                 return self._of(Form.CALL, "SELECT", *node.expressions, *clauses)
-            case exp.Anonymous() if node.name.upper() == "VALUES" and node.expressions:
+            case exp.Anonymous() if node.name.upper() in ("VALUES", "VALUE") and node.expressions:
                 return self._inserted(node.expressions[0].name.lower())
             case exp.Anonymous():
                 return self._of(Form.CALL, node.name.upper(), *node.expressions)
@@ -304,7 +304,7 @@ class _Reader:
                 return self._of(Form.CALL, node.sql_name(), *_children(node))
         return None
 
-    def _other(self, node: _Node) -> Expression:
+    def _other(self, node: Node) -> Expression:
         children = _children(node)
         match node:
             case exp.Tuple():
@@ -320,7 +320,7 @@ class _Reader:
                 return self._expression(node.this)
         return self._of(Form.OTHER, "", *children)
 
-    def _branches(self, case: _Node) -> Iterator[Expression]:
+    def _branches(self, case: Node) -> Iterator[Expression]:
         """Yield each condition of a CASE, followed by its result."""
         for branch in case.args["ifs"]:
             # `CASE a WHEN b` tests `a = b`, and an ELSE tests nothing.
@@ -332,16 +332,47 @@ class _Reader:
         if default := case.args.get("default"):
             yield from (_NOTHING, self._expression(default))
 
-    def _column(self, column: _Node) -> Expression:
+    def _column(self, column: Node) -> Expression:
         owner, name = column.table.lower(), column.name.lower()
         scope = dict.fromkeys(self._scope_of(column))
         tables = tuple(one for one in scope if owner in ("", one.alias, one.name.lower()))
-        # In an upsert, another qualifier means the row that was not inserted.
-        if not tables and column.find_ancestor(exp.OnConflict):
-            return self._inserted(name)
+        is_read = not _is_assigned(column)
+        if is_read and (derived := self._derived(column)):
+            return derived
+        if is_read and column.find_ancestor(exp.OnConflict):
+            source = self._root.expression
+            # MySQL can name the inserted row and its columns, as in `VALUES (1, 2) AS new (a, b)`.
+            aliases = [each.lower() for each in source.alias_column_names] if source else []
+            if name in aliases and owner in ("", source.alias.lower()):
+                at = aliases.index(name)
+                return _any_of([one.value for one in self._inserted_values if one.position == at])
+            # In an upsert, another qualifier means the row that was not inserted.
+            if not tables:
+                return self._inserted(name)
         return Expression(Form.NAME, name, (), tables)
 
-    def _scope_of(self, column: _Node) -> Iterator[TableName]:
+    def _derived(self, column: Node) -> Expression | None:
+        """Return the value of a derived table's column if it has a parameter, and may be stored."""
+        if column.find_ancestor(exp.Where):
+            return None
+        queries = []
+        query = column
+        while query := query.find_ancestor(exp.Select, exp.Update):
+            queries.append(query)
+        if self._dialect == "mysql" and column.find_ancestor(exp.OnConflict):
+            queries += rows_of(self._root.expression)
+        value = _any_of(list(map(self._expression, origins_of(column, queries))))
+        if not value.parameters():
+            return None
+        # A condition may exclude the rows in which the value is null, so no null is proven then.
+        names = {column.name.lower(), *((_PREFIX + name).lower() for name in value.parameters())}
+        joins = filter(None, (join.args.get("on") for join in self._root.find_all(exp.Join)))
+        conditions = (*self._root.find_all(exp.Where, exp.Having), *joins)
+        tested = (node for one in conditions for node in one.find_all(exp.Column, exp.Placeholder))
+        may_be_filtered = any(node.name.lower() in names for node in tested)
+        return Expression(Form.CALL, "COALESCE", (value, _NOTHING)) if may_be_filtered else value
+
+    def _scope_of(self, column: Node) -> Iterator[TableName]:
         """Yield the tables to which a column can belong, from the innermost query outwards."""
         query = column
         while query := query.parent_select:
@@ -355,43 +386,38 @@ class _Reader:
 
     def _inserted(self, column: str) -> Expression:
         """Return the value that an upsert has tried to insert, or else all that it can be."""
-        assignments = self._parsed.assignments
+        assignments = self._inserted_values
         if named := [one.value for one in assignments if one.column.text == column]:
-            return named[0]
+            return _any_of(named)
         unnamed = [one.value for one in assignments if not one.column.text]
         return Expression(Form.CALL, "VALUES", tuple(unnamed))
 
 
-def _children(node: _Node) -> list[_Node]:
+def _any_of(values: list[Expression]) -> Expression:
+    """Return an expression that stands for the values of several rows."""
+    return values[0] if len(values) == 1 else Expression(Form.OTHER, "", tuple(values))
+
+
+def _is_assigned(column: Node) -> bool:
+    """Whether a column is on the left side of an assignment."""
+    side: Node = column.parent if isinstance(column.parent, exp.Tuple) else column
+    equation = side.parent
+    is_left = isinstance(equation, exp.EQ) and side.arg_key == "this"
+    return is_left and isinstance(equation.parent, exp.Update | exp.OnConflict)
+
+
+def _children(node: Node) -> list[Node]:
     """Return the children of a node in the order in which its class declares them."""
     keys = [*node.arg_types, *node.args]
     return sorted(node.iter_expressions(), key=lambda child: keys.index(child.arg_key))
 
 
-def _is_named_table(node: _Node) -> bool:
+def _is_named_table(node: Node) -> bool:
     """Whether a node is a table, and not a function that returns rows."""
     return isinstance(node, exp.Table) and isinstance(node.this, exp.Identifier)
 
 
-def _tables_in(node: _Node) -> list[_Node]:
+def _tables_in(node: Node) -> list[Node]:
     # The list in `DELETE a FROM account a` has only aliases.
     tables = (each for each in node.find_all(exp.Table) if each.arg_key != "tables")
     return list(filter(_is_named_table, tables))
-
-
-def _rows_of(source: _Node) -> Iterator[_Node]:
-    """Yield each row of VALUES, and each SELECT, whose `expressions` an INSERT stores."""
-    match source:
-        case exp.Values():
-            for row in source.expressions:
-                # MySQL's `VALUES ROW(a, b)` looks like a row with a single call.
-                match row.expressions:
-                    case [exp.Anonymous() as call] if call.name.upper() == "ROW":
-                        yield call
-                    case _:
-                        yield row
-        case exp.Select():
-            yield source
-        case exp.SetOperation() | exp.Subquery():
-            yield from _rows_of(source.this)
-            yield from _rows_of(source.expression)

@@ -12,7 +12,15 @@ from trypact._database.errors import constraint_name, is_violation
 from trypact._database.queries import Result
 from trypact._participant.sql.checks import inexact_ids
 from trypact._participant.sql.columns import Catalog
-from trypact._participant.sql.execution import AFTER_TRY, Execution, Plan, Returned, Run, lock_order
+from trypact._participant.sql.execution import (
+    AFTER_TRY,
+    Execution,
+    Plan,
+    Returned,
+    Run,
+    lock_order,
+    require_columns,
+)
 from trypact._participant.sql.expressions import ParsedStatement
 from trypact._participant.sql.fields import (
     element_field,
@@ -93,7 +101,8 @@ class StatementPlan(Plan):
         """Return the only run of a statement that changes one row."""
         (values,) = self._values(call)
         reason = self.declared.refuse or self._changed(call, 0)
-        return LoneStatement(self.declared.sql, values, shorten(reason))
+        condition = require_columns(call, self.catalog)
+        return LoneStatement(self.declared.sql, values, shorten(reason), condition=condition)
 
     def _values(self, call: Call[object]) -> list[dict[str, object]]:
         """Return the parameters for each element. Raises Refuse for invalid ones."""

@@ -49,7 +49,7 @@ _STATEMENT = """WITH trypact_changed AS (
 {statement}
 {returning}), trypact_row AS ({fence} RETURNING 1)
 SELECT CAST(CASE WHEN NOT {is_answered} THEN '0' WHEN EXISTS (SELECT FROM trypact_row)
-    AND (SELECT count(*) FROM trypact_changed) IN ({changed})
+    AND (SELECT count(*) FROM trypact_changed) IN ({changed}) AND {condition}
     THEN CAST((SELECT count(*) FROM trypact_changed) AS text)
     ELSE 'trypact runs this call again in a transaction of its own' END AS integer)
 FROM length({settings})"""
@@ -92,6 +92,7 @@ def run_in_one_round_trip(
             named=isinstance(given, dict),
             writes=not one.sql.is_select,
             has_reason=bool(one.refusal),
+            condition=one.condition,
         )
         own = dict(zip(names, values, strict=False))
         parameters = given | own if isinstance(given, dict) else [*given, *own.values()]
@@ -119,6 +120,7 @@ def _combine(
     named: bool,
     writes: bool,
     has_reason: bool,
+    condition: str,
 ) -> tuple[str, list[str]]:
     """Return the SQL text for a user's statement, and the names of the fence's parameters."""
     inserts = operation in rules.WITH_RESULT
@@ -136,6 +138,7 @@ def _combine(
         returning="RETURNING 1" if writes else "",
         is_answered=marks["is_answered"],
         fence=(_INSERT if inserts else _UPDATE).format(table=table, done=done, **marks),
+        condition=(condition.replace("%", "%%") if named else condition) or "true",
         # Only the refusal of a Try is stored.
         changed="0, 1" if operation is Operation.TRY else "1",
         settings=transaction_settings(SHORT_LOCK_WAIT_MS),
