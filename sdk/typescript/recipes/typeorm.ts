@@ -1,4 +1,4 @@
-import { Participant, type LocalTransactions } from "trypact";
+import { Participant, type LocalTransactions, Refuse } from "trypact";
 import { DataSource, type EntityManager, EntitySchema } from "typeorm";
 
 import { type Change, ignore, isPostgres, serve, serveSaves, update, url } from "./stock.js";
@@ -95,20 +95,36 @@ shop.saga<{ sku: string; then: string }>("typeorm.lines", {
   cancel: async () => {},
 });
 
-// Returns the events that a subscriber has received from a runner that commits and then rolls back.
-shop.saga("typeorm.events", {
-  async try(manager) {
-    const runner = manager.connection.createQueryRunner();
-    const events: string[] = (runner.data.events = []);
-    await inTransaction(runner, async () => {});
-    await inTransaction(runner, () => Promise.reject()).catch(ignore);
-    return events;
+// Logs the events that a subscriber receives from a nested transaction that commits, and from the
+// fence. Without a payload, it returns that log.
+let events: string[] = [];
+shop.saga<{ way: string; then: string } | null>("typeorm.events", {
+  async try(manager, { payload }) {
+    if (!payload) return events;
+    const log: string[] = (events = []);
+    const note = async ({ queryRunner }: EntityManager) => void (queryRunner!.data.events = log);
+    const commit = () =>
+      payload.way === "runner"
+        ? inTransaction(manager.connection.createQueryRunner(), (runner) => note(runner.manager))
+        : manager.transaction(note);
+    if (payload.then === "undo")
+      await manager.transaction(() => commit().then(() => Promise.reject())).catch(ignore);
+    else await commit();
+    log.push("handler");
+    if (payload.then === "refuse") throw new Refuse("LATE");
   },
   cancel: async () => {},
 });
 source.subscribers.push({
-  afterTransactionCommit: ({ queryRunner }) => queryRunner.data.events?.push("commit"),
-  afterTransactionRollback: ({ queryRunner }) => queryRunner.data.events?.push("rollback"),
+  async afterTransactionCommit({ queryRunner }) {
+    if (!queryRunner.data.events) return;
+    await queryRunner.query("SELECT 1");
+    queryRunner.data.events.push("commit");
+  },
+  afterTransactionRollback({ queryRunner }) {
+    queryRunner.data.events?.push("rollback");
+    delete queryRunner.data.events;
+  },
 });
 
 // Returns the held pieces as a lazy relation sees them, which must include the handler's write.

@@ -31,6 +31,8 @@ export function serveWays<C>(name: string, shop: Participant<C>, ways: Ways<NoIn
       if (then === "resume") return void (await (async () => leftover())().catch(ignore));
       const write = async (last = "SELECT 1") => all[way]!(tx, { sku, free: -2, held: 2 }, last);
       if (then === "leave") return void (leftover = write);
+      if (then.startsWith("overlap"))
+        return overlap(tx, all[way]!, Object.values(ways.joined)[0]!, sku, then);
       if (then === "fail first") await write("SELECT missing").catch(ignore);
       await write();
       if (then === "refuse") throw new Refuse("LATE");
@@ -38,6 +40,26 @@ export function serveWays<C>(name: string, shop: Participant<C>, ways: Ways<NoIn
     confirm: async () => {},
     cancel: async () => {},
   });
+}
+
+/** Takes 2 pieces while a nested transaction fails, whose error the handler catches. */
+async function overlap<C>(tx: C, nested: Way<C>, joined: Way<C>, sku: string, when: string) {
+  const change = { sku, free: -2, held: 2 };
+  // The nested transaction reads the sku for its write, when its savepoint exists.
+  let onWrite = () => {};
+  const isWriting = new Promise<void>((resolve) => (onWrite = resolve));
+  const watched = {
+    get sku() {
+      onWrite();
+      return sku;
+    },
+    free: -1,
+    held: 1,
+  };
+  const failing = Promise.resolve(nested(tx, watched, "SELECT missing")).catch(ignore);
+  if (when === "overlap later") await isWriting;
+  const other = when === "overlap nested" ? nested : joined;
+  await Promise.all([failing, other(tx, change, "SELECT 1")]);
 }
 
 /** Makes a change between a statement that begins a transaction and a COMMIT. */

@@ -3,15 +3,19 @@
 // TypeORM, whose objects all send their statements through one QueryRunner.
 
 import { isEager, type Loan } from "./loan.js";
+import { mayWrite } from "./nesting.js";
 
 type Name = string | symbol;
 /** Guards the result of a method, if that result can send further statements. */
-type ResultGuard = (result: unknown) => unknown;
+type ResultGuard = (result: unknown, isWrite?: boolean) => unknown;
 
 // Drizzle exports this symbol as `entityKind`.
 const DRIZZLE_CLASS = Symbol.for("drizzle:entityKind");
 // The other methods of a Prisma client or model call these, or belong to an extension.
-const PRISMA_PRIMITIVE = /^(\$transaction|\$queryRaw|\$executeRaw|_)/;
+const PRISMA_PRIMITIVE = /^(\$queryRaw|\$executeRaw|_)/;
+// The methods of Prisma and Drizzle that build a write.
+const WRITE_METHOD = /^(create|insert|update|upsert|delete|refresh)/;
+const RAW_METHOD = /^(\$queryRaw|\$executeRaw|execute$)/;
 const OTHER_BATCH =
   "trypact: this $transaction would commit the handler's operations on another connection; " +
   "call $transaction on the handler's db instead";
@@ -19,6 +23,8 @@ const OTHER_BATCH =
 const TRANSACTION_CONTROL =
   /^\s*(start\s+transaction\b|begin\s+isolation\b|(begin|commit|rollback)(\s+(work|transaction))?\s*;?\s*$)/i;
 const KYSELY_CONTROL = new Set<Name>(["transaction", "startTransaction", "commit", "rollback"]);
+
+const guardedWork = new WeakSet<object>();
 
 /** Returns the view of a connection or of an ORM's transaction. */
 export function guard<C>(transaction: C, loan: Loan): C {
@@ -47,7 +53,7 @@ export function rejectTransactionControl(statement: any, loan: Loan): void {
 /** Guards only an object's own methods, because their results may be the application's data. */
 function guardMethods<C>(object: C, loan: Loan): C {
   return intercept(object, (proceed, name, values) => {
-    if (name === "transaction") guardNested(values, loan);
+    if (name === "transaction") return runNested(proceed, values, loan);
     if (name === "query" || name === "execute") rejectTransactionControl(values[0], loan);
     const result = loan.call(proceed);
     if (name !== "prepare" || !isEager(result)) return result;
@@ -60,25 +66,22 @@ function guardMethods<C>(object: C, loan: Loan): C {
 
 /** Guards a Prisma client, or one of its models. */
 function guardPrisma<C>(object: C, loan: Loan): C {
-  const guardResult: ResultGuard = (result) =>
+  const guardResult: ResultGuard = (result, isWrite) =>
     hasMethod(result, "then") && !isEager(result)
-      ? guardBuilder(result, loan, guardResult)
+      ? guardBuilder(result, loan, guardResult, isWrite)
       : result;
-  // Prisma would commit an array in a transaction of its own, on another connection. Arrays wait
-  // for each other, because Prisma rejects concurrent nested transactions.
-  let lastArray: Promise<unknown> | undefined;
-  const runArray = (operations: unknown[]) => {
-    const nest = () => (view as any).$transaction(inOrder(operations));
-    return loan.call(() => (lastArray = Promise.resolve(lastArray).then(nest, nest)));
-  };
   const view: C = intercept(
     object,
     (proceed, name, values) => {
-      if (name === "$transaction" && Array.isArray(values[0])) return runArray(values[0]);
-      if (name === "$transaction") guardNested(values, loan);
+      if (name === "$transaction") {
+        // Prisma would commit an array in a transaction of its own, on another connection.
+        if (Array.isArray(values[0])) return (view as any).$transaction(inOrder(values[0]));
+        return runNested(proceed, values, loan);
+      }
       // An extension sends its statements through `this`.
       const onView = () => Reflect.apply((object as any)[name], view, values);
-      return guardResult(loan.call(PRISMA_PRIMITIVE.test(String(name)) ? proceed : onView));
+      const result = loan.call(PRISMA_PRIMITIVE.test(String(name)) ? proceed : onView);
+      return guardResult(result, buildsWrite(name, values));
     },
     (value, name) =>
       (name === "$parent" && value) || hasMethod(value, "findMany")
@@ -98,23 +101,28 @@ function inOrder(operations: unknown[]): () => Promise<unknown[]> {
 }
 
 function guardDrizzle<C>(transaction: C, loan: Loan): C {
-  const guardResult: ResultGuard = (result) =>
-    isBuilder(result) ? guardBuilder(result, loan, guardResult) : result;
+  const guardResult: ResultGuard = (result, isWrite) =>
+    isBuilder(result) ? guardBuilder(result, loan, guardResult, isWrite) : result;
+  const call = (proceed: () => unknown, name: Name, values: unknown[]) => {
+    const isWrite = buildsWrite(name, values);
+    return guardResult(loan.call(proceed, isWrite), isWrite);
+  };
   // A session's own `transaction` would send BEGIN and COMMIT.
   const guardSession = (session: unknown) =>
     intercept(session, (proceed, name, values) =>
-      name === "transaction"
-        ? (view as any).transaction(...values)
-        : guardResult(loan.call(proceed)),
+      name === "transaction" ? (view as any).transaction(...values) : call(proceed, name, values),
     );
   const view: C = intercept(
     transaction,
-    (proceed, name, values) => {
-      if (name === "transaction") guardNested(values, loan);
-      return guardResult(loan.call(proceed));
-    },
+    (proceed, name, values) =>
+      name === "transaction" ? runNested(proceed, values, loan) : call(proceed, name, values),
     (value, name) => {
-      if (name === "query") return intercept(value, (proceed) => proceed(), guardResult);
+      if (name === "query")
+        return intercept(
+          value,
+          (proceed) => proceed(),
+          (table) => guardResult(table),
+        );
       if (name === "session") return guardSession(value);
       if (name === "_") return { ...(value as object), session: (view as any).session };
       return value;
@@ -146,25 +154,42 @@ function guardKysely<C>(transaction: C, loan: Loan): C {
 }
 
 /** Guards a query builder, a prepared statement or a lazy operation. */
-function guardBuilder<B>(builder: B, loan: Loan, guardResult: ResultGuard): B {
+function guardBuilder<B>(builder: B, loan: Loan, guardResult: ResultGuard, isWrite = false): B {
   return intercept(builder, (proceed, name, values) => {
     // Prisma's $transaction([...]) calls this to move an operation into its own transaction.
     if (name === "requestTransaction") throw new Error(OTHER_BATCH);
     const isOfPromise = name === "then" || name === "catch" || name === "finally";
     // Kysely's builders are not promises: their `then` is the THEN of a CASE expression.
-    if (!isOfPromise || !hasMethod(builder, "catch")) return guardResult(loan.call(proceed));
+    if (!isOfPromise || !hasMethod(builder, "catch")) {
+      return guardResult(loan.call(proceed, isWrite), isWrite || WRITE_METHOD.test(String(name)));
+    }
     // These methods send the statement. Their callbacks are not part of the operation.
-    const sent = loan.send(() => (builder as PromiseLike<unknown>).then((rows) => rows));
+    const sent = loan.send(() => (builder as PromiseLike<unknown>).then((rows) => rows), isWrite);
     return Reflect.apply(sent[name], sent, values);
   });
 }
 
-/** Replaces the function among the arguments of a nested transaction, so that it gets a view too. */
-function guardNested(values: unknown[], loan: Loan): void {
-  values.forEach((work, index) => {
-    if (typeof work !== "function") return;
-    values[index] = (inner: unknown) => loan.nest(() => work(guard(inner, loan)));
-  });
+/** Whether a call of a method of Prisma or Drizzle stands for a statement that may write. */
+function buildsWrite(name: Name, [sql]: any[]): boolean {
+  if (!RAW_METHOD.test(String(name))) return WRITE_METHOD.test(String(name));
+  // A text, the parts of a tagged template, Prisma's Sql, or Drizzle's SQL.
+  const start = Array.isArray(sql)
+    ? sql[0]
+    : (sql?.strings?.[0] ?? sql?.queryChunks?.[0]?.value?.[0]);
+  return mayWrite(start ?? sql);
+}
+
+/** Runs a nested transaction. It replaces the function among `values`, so that it gets a view too. */
+export function runNested(proceed: () => unknown, values: unknown[], loan: Loan): unknown {
+  const index = values.findIndex((value) => typeof value === "function");
+  if (index < 0) return loan.call(proceed);
+  const work = values[index] as (inner: unknown) => unknown;
+  // A call on TypeORM's manager passes both its view and the manager itself.
+  if (guardedWork.has(work)) return proceed();
+  const guarded = (inner: unknown) => loan.nest(() => work(guard(inner, loan)));
+  guardedWork.add(guarded);
+  values[index] = guarded;
+  return loan.transact(proceed);
 }
 
 /**

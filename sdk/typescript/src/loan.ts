@@ -6,6 +6,7 @@
 
 import { setImmediate } from "node:timers/promises";
 
+import { Nesting } from "./nesting.js";
 import { isError } from "./realms.js";
 
 export type OnError = (error: unknown, elapsedMs: number) => void;
@@ -17,6 +18,9 @@ const OPEN_NESTED =
 const NOT_AWAITED =
   "trypact: the handler has returned before one of its statements has ended; await each " +
   "statement, and use a for loop or Promise.all instead of forEach";
+const SHARED_ROLLBACK =
+  "trypact: the rollback of a nested transaction also undoes other writes of the handler, because " +
+  "they share its connection; while that transaction is open, write only inside of it";
 
 /** The use of a transaction by one run of a handler, or of a completer's effect. */
 export class Loan {
@@ -25,6 +29,7 @@ export class Loan {
   /** For each nested transaction whose function is running, a function that makes it roll back. */
   readonly #nested = new Set<() => void>();
   readonly #savepoints = new Set<object>();
+  readonly #nesting = new Nesting(() => this.noteSharedRollback());
   #state: "running" | "returned" | "ended" = "running";
   /** The first reason why the transaction must not commit. */
   #mistake: Error | undefined;
@@ -65,7 +70,7 @@ export class Loan {
     // An ORM may start an operation some microtasks after its call.
     await setImmediate();
     // A nested transaction is in flight too, but its function may be waiting for anything.
-    while (this.#inFlight.size > this.#nested.size) {
+    while (this.#inFlight.size > this.#nested.size + this.#nesting.waitingCount) {
       await new Promise<void>((resolve) => (this.#onProgress = resolve));
       await setImmediate();
     }
@@ -76,6 +81,11 @@ export class Loan {
     const error = new Error(message);
     this.#mistake ??= error;
     return error;
+  }
+
+  /** Makes the run fail, because a rollback to a savepoint concerns writes from outside of it. */
+  noteSharedRollback(): void {
+    this.preventCommit(SHARED_ROLLBACK);
   }
 
   get hasEnded(): boolean {
@@ -89,15 +99,27 @@ export class Loan {
   }
 
   /** Starts an operation unless the loan has ended. */
-  async send<T>(start: () => T | PromiseLike<T>): Promise<T> {
-    return this.call(() => Promise.resolve(start())) as Promise<T>;
+  async send<T>(start: () => T | PromiseLike<T>, isWrite = false): Promise<T> {
+    return this.call(() => Promise.resolve(start()), isWrite) as Promise<T>;
   }
 
   /** Calls a method unless the loan has ended. If it returns a promise, it has begun an operation. */
-  call(method: () => unknown): unknown {
+  call(method: () => unknown, isWrite = false): unknown {
     if (this.hasEnded) throw new Error(ENDED);
     const result = method();
-    return isEager(result) ? this.#track(result) : result;
+    if (!isEager(result)) return result;
+    if (isWrite) this.#nesting.noteWrite(result);
+    return this.#track(result);
+  }
+
+  /** Calls the method of an ORM that runs a nested transaction, when it is that transaction's turn. */
+  transact(method: () => unknown): unknown {
+    return this.call(() =>
+      this.#nesting.run(() => {
+        if (this.hasEnded) throw new Error(ENDED);
+        return method();
+      }),
+    );
   }
 
   async #track(operation: Promise<unknown>): Promise<unknown> {

@@ -4,6 +4,7 @@
 // real data source, that takes a second connection, and commits without the fence.
 
 import type { Loan } from "./loan.js";
+import { mayWrite } from "./nesting.js";
 
 /** The property is `connection` in TypeORM 0.3, and `dataSource` from 1.0 on. */
 interface HasSource {
@@ -27,7 +28,7 @@ export type Query = (sql: string, ...options: unknown[]) => Promise<unknown>;
 
 export interface QueryRunner extends HasSource {
   readonly manager: EntityManager;
-  readonly broadcaster: { broadcast(event: string): Promise<void> };
+  readonly broadcaster: { broadcast(event: string, ...values: unknown[]): Promise<void> };
   isTransactionActive: boolean;
   query: Query;
   connect(): Promise<unknown>;
@@ -40,6 +41,8 @@ interface Savepoint {
   readonly runner: QueryRunner;
   /** Whether code outside of this transaction has written since, which a rollback would undo too. */
   isShared: boolean;
+  /** The number of runners that had committed before its start. */
+  readonly committedBefore: number;
   readonly onEnd: () => void;
 }
 
@@ -48,10 +51,6 @@ const POOL_MEMBERS = [
   ...["obtainMasterConnection", "obtainSlaveConnection"],
   ...["master", "slaves", "pool", "poolCluster"],
 ];
-const WRITES_NOTHING = /^\s*(SELECT|SAVEPOINT|RELEASE)\b/i;
-const SHARED_ROLLBACK =
-  "trypact: the rollback of a query runner would also undo other writes of the handler, because " +
-  "they share its connection; while its transaction is open, write only through that runner";
 const ROLLBACK_FAILED = "trypact: the rollback of a nested transaction has failed";
 
 /** Creates views of a data source, and query runners, that all use the fence's connection. */
@@ -59,6 +58,8 @@ export class JoinedRunners {
   /** The open savepoints, the oldest first. */
   #savepoints: Savepoint[] = [];
   #savepointCount = 0;
+  /** The runners whose transactions have committed, although the fence's can still roll back. */
+  #committed: QueryRunner[] = [];
 
   /** @param send passes a statement through the loan to the fence's connection */
   constructor(
@@ -74,10 +75,22 @@ export class JoinedRunners {
    * @param lineage that runner, and those through whose data source it was created
    */
   query(lineage: QueryRunner[], sql: string, ...options: unknown[]): Promise<unknown> {
-    if (!WRITES_NOTHING.test(sql)) {
+    if (mayWrite(sql)) {
       for (const each of this.#savepoints) each.isShared ||= !lineage.includes(each.runner);
     }
     return this.send(sql, ...options);
+  }
+
+  /** The number of runners that have committed, and whose subscribers await the outcome. */
+  get committedCount(): number {
+    return this.#committed.length;
+  }
+
+  /** Sends the event of an enclosing transaction to the runners that have committed within it. */
+  async broadcastOutcome(event: string, committedBefore = 0): Promise<void> {
+    for (const runner of this.#committed.splice(committedBefore)) {
+      await runner.broadcaster.broadcast(event);
+    }
   }
 
   /** Returns the data source of the first runner. Its operations use that runner or a new one. */
@@ -119,7 +132,8 @@ export class JoinedRunners {
       await runner.broadcaster.broadcast(`BeforeTransaction${name}`);
       await work();
       runner.isTransactionActive = this.#savepoints.some((each) => each.runner === runner);
-      await runner.broadcaster.broadcast(`AfterTransaction${name}`);
+      if (name !== "Commit") await runner.broadcaster.broadcast(`AfterTransaction${name}`);
+      else if (!runner.isTransactionActive) this.#committed.push(runner);
     };
     return Object.assign(runner, {
       connect: () => this.fenceRunner.connect(),
@@ -140,7 +154,13 @@ export class JoinedRunners {
   async #begin(runner: QueryRunner): Promise<void> {
     // TypeORM's own names would collide if two runners began at once.
     const name = `trypact_nested_${++this.#savepointCount}`;
-    this.#savepoints.push({ name, runner, isShared: false, onEnd: this.loan.noteSavepoint() });
+    this.#savepoints.push({
+      name,
+      runner,
+      isShared: false,
+      committedBefore: this.committedCount,
+      onEnd: this.loan.noteSavepoint(),
+    });
     await this.send(`SAVEPOINT ${name}`);
   }
 
@@ -155,7 +175,7 @@ export class JoinedRunners {
   async #rollBack(savepoint: Savepoint): Promise<void> {
     if (savepoint.isShared || savepoint !== this.#savepoints.at(-1)) {
       // The fence's own rollback then undoes this transaction with all others.
-      this.loan.preventCommit(SHARED_ROLLBACK);
+      this.loan.noteSharedRollback();
     } else {
       // An error here would replace the one that the caller is about to rethrow, such as a refusal.
       await this.send(`ROLLBACK TO SAVEPOINT ${savepoint.name}`).catch((cause) =>
@@ -163,6 +183,7 @@ export class JoinedRunners {
       );
     }
     this.#close(savepoint);
+    await this.broadcastOutcome("AfterTransactionRollback", savepoint.committedBefore);
   }
 
   #close(savepoint: Savepoint): void {

@@ -4,8 +4,9 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 
 import { RESTORE_AUTOCOMMIT, SUSPEND_AUTOCOMMIT } from "./autocommit.js";
-import { hasMethod, rejectTransactionControl } from "./guards.js";
+import { hasMethod, rejectTransactionControl, runNested } from "./guards.js";
 import type { Loan } from "./loan.js";
+import { mayWrite } from "./nesting.js";
 import { JoinedRunners, type Query, type QueryRunner, setSource } from "./typeorm-source.js";
 
 /** Distinguishes the statements of the fence and of TypeORM's commit from those of business code. */
@@ -38,14 +39,15 @@ export async function lendRunner<T>(
   const query = runner.query.bind(runner);
   const connect = runner.connect.bind(runner);
   const release = runner.release.bind(runner);
-  const [owner, borrower] = [sender.getStore(), {}];
+  const [owner, borrower, subscriber] = [sender.getStore(), {}, {}];
   const isOwner = () => sender.getStore() === owner;
 
   const send: Query = async (sql, ...options) => {
+    if (sender.getStore() === subscriber) return sender.run(owner!, query, sql, ...options);
     // TypeORM rolls the whole transaction back if a nested one cannot begin.
     const isRollback = sql === "ROLLBACK";
     if (!isRollback) rejectTransactionControl(sql, loan);
-    const sent = loan.send(() => query(sql, ...options));
+    const sent = loan.send(() => query(sql, ...options), mayWrite(sql));
     if (isRollback) loan.end();
     return sent;
   };
@@ -57,6 +59,10 @@ export async function lendRunner<T>(
   for (const holder of [runner, runner.manager]) {
     setSource(holder, () => (loan.hasEnded && isOwner() ? source : view));
   }
+  const transaction = runner.manager.transaction.bind(runner.manager);
+  runner.manager.transaction = async (...values) =>
+    isOwner() ? transaction(...values) : runNested(() => transaction(...values), values, loan);
+  deferOutcomes(runner, joined, isOwner, (notify) => sender.run(subscriber, notify));
   runner.connect = () => (isOwner() ? connect() : loan.send(connect));
   runner.query = (sql, ...options) =>
     isOwner() ? query(sql, ...options) : joined.query([runner], sql, ...options);
@@ -77,4 +83,32 @@ export async function lendRunner<T>(
     return release();
   };
   return sender.run(borrower, business);
+}
+
+/**
+ * Makes `afterTransactionCommit` wait for the fence's commit. TypeORM would also call it for each
+ * savepoint, whose writes the fence can still roll back.
+ */
+function deferOutcomes(
+  runner: QueryRunner,
+  joined: JoinedRunners,
+  isOwner: () => boolean,
+  asSubscriber: (notify: () => Promise<void>) => Promise<void>,
+): void {
+  const broadcast = runner.broadcaster.broadcast.bind(runner.broadcaster);
+  // For each open savepoint of this runner, the number of runners that had committed before it.
+  const starts: number[] = [];
+  runner.broadcaster.broadcast = async (event, ...values) => {
+    const isCommit = event === "AfterTransactionCommit";
+    if (event === "AfterTransactionStart") starts.push(joined.committedCount);
+    if (!isCommit && event !== "AfterTransactionRollback") return broadcast(event, ...values);
+    if (isOwner()) {
+      await broadcast(event);
+      return asSubscriber(() => joined.broadcastOutcome(event));
+    }
+    const committedBefore = starts.pop();
+    if (isCommit) return;
+    await broadcast(event);
+    await joined.broadcastOutcome(event, committedBefore);
+  };
 }

@@ -278,15 +278,35 @@ def test_typeorm_runner_never_undoes_other_writes_silently(service: Service) -> 
         answer = action.send("try", sku, {"sku": sku, "then": rolled_back}, kind="saga")
 
         assert (answer, action.row(sku)) == ((FAILED, UNCHANGED) if rolled_back else (OK, HELD))
-    service.process.wait_for("write only through that runner")
+    service.process.wait_for("write only inside of it")
 
 
-def test_typeorm_runner_notifies_subscribers(service: Service) -> None:
+@pytest.mark.parametrize(
+    ("name", "way"),
+    [("prisma", "$transaction(function)"), ("drizzle", "transaction"), ("typeorm", "transaction")],
+)
+def test_nested_rollback_never_undoes_other_writes_silently(service, name, way):
+    action = replace(action_of(service, name), name=f"{name}.way")
+
+    def send(then):
+        sku = action.add_item()
+        return action.send("try", sku, {"sku": sku, "way": way, "then": then}), action.row(sku)
+
+    assert send("overlap") == send("overlap nested") == (OK, HELD)
+    assert send("overlap later") == (FAILED, UNCHANGED)
+
+
+@pytest.mark.parametrize("way", ["runner", "manager"])
+def test_typeorm_subscriber_sees_a_commit_only_after_that_of_the_fence(service, way):
     action = replace(action_of(service, "typeorm"), name="typeorm.events")
 
-    answer = action.send("try", action.add_item(), None, kind="saga")
+    def events(then):
+        action.send("try", action.add_item(), {"way": way, "then": then}, kind="saga")
+        return action.send("try", action.add_item(), None, kind="saga")["ok"]
 
-    assert answer == {"ok": ["commit", "rollback"]}
+    assert events("") == ["handler", "commit"]
+    assert events("refuse") == ["handler", "rollback"]
+    assert events("undo") == ["rollback", "handler"]
 
 
 def test_typeorm_loads_lazy_relations_in_the_fences_transaction(service: Service) -> None:
