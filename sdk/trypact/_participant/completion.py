@@ -13,10 +13,12 @@ participant again, and the fence returns the result.
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trypact._call import PENDING, Ok, Refused, decode_result, encode_checked
 from trypact._client.outcome import ReportResult
+from trypact._database.adapters.stale_rows import Reruns, StaleRows
 from trypact._enums import Decision, Operation
 from trypact._participant.handlers.sessions import blocking_handler
 from trypact._participant.handlers.signatures import is_async_def
@@ -25,6 +27,7 @@ from trypact._threads import in_own_thread
 from trypact.errors import (
     CancelledBeforeCompletion,
     CoordinatorUnavailable,
+    FenceUnavailable,
     OutcomeUnknown,
     ParticipantError,
     Refuse,
@@ -280,7 +283,13 @@ class _Pending(NamedTuple):
         def encoded(connection: HandleT) -> bytes:
             return _encode(run(connection), self.operation)
 
-        return fence.run_and_complete(*self, encoded, undo and self._blocking(fence, undo))
+        reruns = Reruns()
+        undo = undo and reruns.checked(self._blocking(fence, undo))
+        attempt = partial(fence.run_and_complete, *self, reruns.checked(encoded), undo)
+        try:
+            return reruns.until_fresh(attempt)
+        except StaleRows as error:
+            raise FenceUnavailable(error.reason) from error
 
     def _blocking(self, fence: Fence[HandleT], effect: Effect) -> Callable[[HandleT], object]:
         """Return a function that runs an effect as a handler runs."""

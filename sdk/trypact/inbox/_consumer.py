@@ -14,6 +14,7 @@ from sqlalchemy import Connection
 from trypact._call import reject_false
 from trypact._database.adapters.local_database import LocalDatabase
 from trypact._database.adapters.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
+from trypact._database.adapters.stale_rows import Reruns
 from trypact._database.after_transaction import running_callbacks
 from trypact._database.errors import driver_message, is_outage, lock_as_outage
 from trypact._database.outage_log import OutageLog
@@ -318,10 +319,11 @@ class Consumer:
     async def _process(self, message: Message, source: str) -> BaseException | None:
         """Run the handler and commit. Return an error that only looks like an outage or a stop."""
         subject = f"the handler of {message.topic}"
-        handler = partial(self._handler, message)
+        reruns = Reruns()
+        handler = reruns.checked(partial(self._handler, message))
         work = partial(self._take_and_commit, message, source, handler, subject)
         try:
-            return await self._database.call(work)
+            return await self._database.call(partial(reruns.until_fresh, work))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise

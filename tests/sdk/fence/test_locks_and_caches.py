@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 import trypact
 from redis import Redis
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 from trypact import Call
 from trypact.fence import SqlAlchemyFence, after_transaction
 from trypact.testing._conformance_suite.target import LocalTarget
@@ -20,15 +20,6 @@ from tests.support.pages import sections
 from tests.support.servers.redis import RedisServer
 
 DRIVERS = {"postgres": "postgresql+psycopg", "mariadb": "mysql+pymysql", "mysql": "mysql+pymysql"}
-
-
-class Base(DeclarativeBase): ...
-
-
-class Account(Base):
-    __tablename__ = "account"
-    name: Mapped[str] = mapped_column(primary_key=True)
-    balance: Mapped[int]
 
 
 @dataclass
@@ -45,10 +36,11 @@ def shown_handlers(redis: Redis) -> tuple[Pay, Pay, Pay]:
     page, heading = "docs/how-to/fences.md", "Locks and caches"
     blocks = sections(page)[heading]
     early_unlock, row_lock, late_unlock = (block.text for block in blocks)
-    unlocked = row_lock.replace(", with_for_update=True", "")
+    unlocked = row_lock.replace(" FOR UPDATE", "")
 
     def define(*fragments: str) -> dict[str, Any]:
         names = {**globals(), "redis": redis, "after_transaction": after_transaction}
+        names["text"] = sa.text
         exec("\n".join(fragments), names)
         return names
 

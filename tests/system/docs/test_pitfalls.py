@@ -6,7 +6,7 @@ The wrong code must leave wrong data although trypact raises no error, and the r
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
@@ -77,6 +77,7 @@ NAMES = {
     "Session": Session,
     "insert": sa.insert,
     "orders": ORDERS,
+    "text": sa.text,
 }
 
 
@@ -175,26 +176,13 @@ def test_debit_is_lost_only_without_a_row_lock(postgres: Engine, version: str, c
     assert read(postgres, "SELECT cents FROM account") == [(cents,)]
 
 
-def test_debit_without_a_row_lock_is_not_lost_at_repeatable_read(
-    postgres: Engine, postgres_url: str
-) -> None:
-    *_, setting = PAGE[UNLOCKED_READ]
-    names = run_code(UNLOCKED_READ, "wrong", url=postgres_url)
-    exec(setting.text, names)
-
-    answers = debit_twice(names["engine"], names["debit"])
-    names["engine"].dispose()
-
-    assert [type(answer) for answer in answers] == [Ok, Ok]
-    assert read(postgres, "SELECT cents FROM account") == [(80,)]
-
-
 @pytest.mark.parametrize(("version", "cents"), [("wrong", 90), ("right", 80)])
 def test_debit_is_lost_only_when_its_lock_ends_before_the_commit(
     postgres: Engine, redis_server: RedisServer, version: str, cents: int
 ) -> None:
     def withdraw(session: Session, payment: Payment) -> None:
-        session.get_one(Account, payment.account).cents -= payment.cents
+        cents = session.scalar(sa.select(Account.cents))
+        session.execute(sa.update(Account).values(cents=cents - payment.cents))
         session.commit()
 
     with Redis.from_url(redis_server.url) as redis:
@@ -379,9 +367,9 @@ def test_tenant_recipe_separates_the_calls_of_a_batch(sqlite: Engine) -> None:
     assert read(sqlite, "SELECT free FROM item ORDER BY tenant") == [(8,), (9,)]
 
 
-@pytest.mark.parametrize(("is_locked", "row"), [(False, (10, 6)), (True, (9, 2))])
-def test_version_conflicts_cancel_an_order_only_without_a_row_lock(
-    postgres: Engine, postgres_url: str, is_locked: bool, row: tuple[int, int]
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_version_conflicts_cancel_no_order(
+    postgres: Engine, postgres_url: str, is_locked: bool
 ) -> None:
     shop = shop_with_two_tenants(postgres)
     rival = (
@@ -394,8 +382,7 @@ def test_version_conflicts_cancel_an_order_only_without_a_row_lock(
         session.get_one(Item, call.request, with_for_update=is_locked).free -= 1
         execute(postgres_url, rival)
 
-    outcome = nullcontext() if is_locked else pytest.raises(trypact.TransactionCancelled)
-    with Environment([shop]) as env, outcome:
+    with Environment([shop]) as env:
         env.execute("order", [saga("shop.take", "acme")])
 
-    assert read(postgres, "SELECT free, version FROM item WHERE tenant = 'acme'") == [row]
+    assert read(postgres, "SELECT free FROM item WHERE tenant = 'acme'") == [(9,)]

@@ -30,6 +30,8 @@ ENTRIES = [Entry(**fields) for fields in tomllib.loads(LIST.read_text())["use"]]
 
 # Python documents these names despite their underscore.
 _DOCUMENTED = {"_asdict", "_current_frames", "_fields", "_make", "_replace", "_value_"}
+# Django documents these attributes of a model.
+_DOCUMENTED |= {"_meta", "_state"}
 _BY_STRING = {"getattr", "hasattr", "setattr", "delattr", "private_attribute", "require_private"}
 _REPLACED_METHOD = re.compile(r"\.(\w+) = .*# type: ignore\[.*method-assign")
 

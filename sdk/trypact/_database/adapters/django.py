@@ -17,6 +17,7 @@ from django.db.backends.utils import CursorWrapper
 from sqlalchemy import Table
 
 from trypact._call import ENDED_TRANSACTION, HID_DATABASE_ERROR
+from trypact._database.adapters.django_rows import listen_to_models
 from trypact._database.adapters.drivers import driver_of
 from trypact._database.adapters.guard import (
     SqlDatabase,
@@ -55,6 +56,7 @@ class DjangoDatabase(SqlDatabase):
         self._using = using
         # By name, because Django's tests change the name after the fence is created.
         self._file_of = cache(SqliteFile)
+        listen_to_models()
 
     @contextmanager
     def begin(

@@ -32,6 +32,7 @@ from trypact._call import (
     require_finished,
 )
 from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_lock, may_write
+from trypact._database.adapters.stale_rows import RowChecks
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
 from trypact._database.dialects.postgresql import is_aborted
@@ -186,6 +187,8 @@ class SqlTransaction(SqlConnection):
     is_tenant = False
     # Whether a handler has sent a statement that changes rows.
     has_written = False
+    # The comparisons of the entities that a handler writes; None if it cannot run again.
+    row_checks: RowChecks | None = None
 
     def __init__(
         self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
@@ -246,7 +249,7 @@ class SqlTransaction(SqlConnection):
             self._interruptions.append(error)
 
     def _raise_interruption(self) -> None:
-        """Raise the first error that `note_error` has kept, with the library's type."""
+        """Raise the first error that `note_error` has kept, in the library's type, or StaleRows."""
         for error in self._interruptions:
             if self.classify_error(error) is not ErrorClass.NONE:
                 raise error
@@ -254,6 +257,8 @@ class SqlTransaction(SqlConnection):
             # The handler has used the driver below the library.
             with self.wrapped_errors(""):
                 raise self._interruptions[0]
+        if self.row_checks:
+            self.row_checks.raise_if_stale()
 
     def after_transaction(self, hook: Callable[[bool], object]) -> None:
         """Call `hook` later, with whether the running handler's writes were committed."""
@@ -327,6 +332,8 @@ class SqlTransaction(SqlConnection):
         # In MySQL, a temporary table even hides a table that is named with its database.
         if self.is_mysql and self.fence_table in _TEMPORARY_TABLE.findall(text):
             self.reject(f"must not name a temporary table {self.fence_table}; it hides the fence")
+        if self.row_checks:
+            self.row_checks.before_statement(text)
 
     # ------------------------------------------------------------ the end
 

@@ -306,7 +306,10 @@ class HandlerSessions:
         # The last RELEASE is left out to save a round trip. The guard checks the transaction after
         # the handler anyway, and the end of the transaction releases all savepoints.
         if not (self._is_ending and isinstance(statement, expression.ReleaseSavepointClause)):
-            self._transaction.send(f"{words} {name}")
+            text = f"{words} {name}"
+            if checks := self._transaction.row_checks:
+                checks.before_statement(text)
+            self._transaction.send(text)
         return None
 
     def _get_bind(

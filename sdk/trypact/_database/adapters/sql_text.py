@@ -58,6 +58,17 @@ _LOCK = re.compile(
     | \b LOCK \s+ IN \s+ SHARE \b | \b (?: pg_advisory_ (?:xact_)? lock \w* | GET_LOCK ) \s* \(""",
     re.IGNORECASE | re.VERBOSE,
 )
+# A plain query that keeps other transactions from changing its rows, perhaps only in some tables.
+_LOCKING_QUERY = re.compile(
+    r"""\s* SELECT \b (?P<query> (?: (?! \b SELECT \b ) . )* )
+    \b (?: FOR \s+ (?: (?: NO \s+ KEY \s+ )? UPDATE | SHARE ) | LOCK \s+ IN \s+ SHARE \s+ MODE )
+    (?: \s+ OF \s (?P<of> [^()]*? ) )? (?: \s+ NOWAIT | \s+ SKIP \s+ LOCKED )? \s*""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+_SAVEPOINT = re.compile(
+    r"""\s* (?: SAVEPOINT | (ROLLBACK) \s [\w\s]*? \b TO (?: \s+ SAVEPOINT )? ) \s+ ["`]? (\w+)""",
+    re.IGNORECASE | re.VERBOSE,
+)
 # A default of a key may be `now()`, so ON CONFLICT can depend on the clock too.
 _CLOCK = re.compile(
     r"(?i)\b(ON\s+CONFLICT|now|current_time(stamp)?|localtime(stamp)?|transaction_timestamp)\b"
@@ -95,6 +106,27 @@ def may_lock(statement: str, *, is_mysql: bool = False) -> bool:
     """Whether an SQL text may write, or requests a lock."""
     parts = _split(statement, is_mysql=is_mysql)
     return may_write(statement, is_mysql=is_mysql) or any(map(_LOCK.search, parts))
+
+
+@lru_cache(maxsize=256)
+def locks_result(statement: str, tables: tuple[str, ...]) -> bool:
+    """Whether a query certainly locks each row that it returns from these tables."""
+    if not (found := _LOCKING_QUERY.fullmatch(statement)):
+        return False
+    for table in tables:
+        # The table itself, and not the qualifier of a column.
+        name = re.compile(rf"""(?<!\w){re.escape(table)}(?!["`]?[\w.])""")
+        uses = len(name.findall(found["query"]))
+        # With OF, another use of the table may have an alias that is not locked.
+        if not (uses == 1 and name.search(found["of"]) if found["of"] else uses):
+            return False
+    return True
+
+
+def find_savepoint(statement: str) -> tuple[str, bool] | None:
+    """Return the savepoint that a statement sets or rolls back to, and whether it rolls back."""
+    found = _SAVEPOINT.match(statement)
+    return (found[2], bool(found[1])) if found else None
 
 
 @lru_cache(maxsize=256)

@@ -296,6 +296,7 @@ def _watch_sessions() -> "type[HandlerSessions]":
     from sqlalchemy.orm import Session
 
     from trypact._database.adapters.sessions import HandlerSessions, listen_to_sessions
+    from trypact._database.adapters.sqlalchemy_rows import listen_to_entities
 
     def defer(session: Session, _: object, connection: Connection | None = None) -> None:
         if transaction := transaction_of(connection or session.bind):
@@ -305,4 +306,5 @@ def _watch_sessions() -> "type[HandlerSessions]":
     event.listen(Session, "after_transaction_create", defer)
     event.listen(Session, "after_begin", defer)
     listen_to_sessions()
+    listen_to_entities()
     return HandlerSessions

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 
 from trypact._call import Call, IncomingCall
+from trypact._database.adapters.stale_rows import Reruns
 from trypact._database.running_handler import running_transaction
 from trypact._enums import Operation
 from trypact._participant.calls.databases import (
@@ -144,7 +145,7 @@ class Runner:
         # individually, and its function would run twice for no benefit.
         if len(calls) == 1:
             return self._pass_call_to_fence(handlers[0], calls[0], fence)
-        return fence.apply_once(calls, self._function_batch)
+        return _apply_until_fresh(fence, calls, self._function_batch)
 
     def _pass_call_to_fence(
         self, handler: BoundHandler, call: IncomingCall, fence: Fence
@@ -156,6 +157,8 @@ class Runner:
             work = self._lone_function
         if call.rehearsal:
             work = work._replace(handler=partial(_rehearse, work.handler))
+        if work.runs_user_code:
+            return _apply_until_fresh(fence, [call], work)
         return fence.apply_once([call], work)
 
     def _pass_statements_to_fence(
@@ -230,6 +233,13 @@ class Runner:
             raise self.databases.choose(handler.argument(call))
         except Refuse as refusal:
             return without_database(call, refusal)
+
+
+def _apply_until_fresh(fence: Fence, calls: Sequence[IncomingCall], work: Work) -> list[CallResult]:
+    """Answer calls without a lost update of an ORM. The calls of a stale batch run individually."""
+    reruns = Reruns()
+    checked = work._replace(handler=reruns.checked(work.handler))
+    return reruns.until_fresh(partial(fence.apply_once, calls, checked))
 
 
 def _handling(calls: Sequence[Call[object]]) -> AbstractContextManager[None]:

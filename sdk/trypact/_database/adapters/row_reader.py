@@ -1,0 +1,119 @@
+"""Locks and reads the rows of an ORM's entities, in the transaction of a running handler."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Hashable, Mapping, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from weakref import WeakKeyDictionary
+
+from trypact._database.errors import error_code
+
+if TYPE_CHECKING:
+    from sqlalchemy import Dialect
+
+    from trypact._database.dialects.backend import Backend
+
+_SAVEPOINT = "SAVEPOINT trypact_lock"
+# PostgreSQL rejects FOR UPDATE for some views, and without the right to update.
+_CANNOT_LOCK = frozenset({"0A000", "42809", "42501"})
+
+
+class OpenTransaction(Protocol):
+    """The part of the guard's transaction that reads need."""
+
+    # The library's connection.
+    handle: Any
+    dialect: "Dialect"
+    backend: "Backend"
+    is_mysql: bool
+
+    def send(self, text: str) -> object:
+        """Run a statement of trypact itself."""
+        ...
+
+
+class RowSource(ABC):
+    """The table of a class of entities, or its tables if the class inherits some.
+
+    Args:
+        tables: their names, without a schema.
+    """
+
+    def __init__(self, tables: tuple[str, ...]) -> None:
+        self.tables = tables
+        # Whether PostgreSQL has accepted the first locking read.
+        self.is_lockable: WeakKeyDictionary[Dialect, bool] = WeakKeyDictionary()
+
+    @abstractmethod
+    def read(
+        self, connection: Any, keys: Sequence[Hashable], names: tuple[str, ...], *, lock: bool
+    ) -> Mapping[Hashable, Sequence[object]]:
+        """Return the values of attributes as the ORM would load them, by primary key.
+
+        The lock is that of an UPDATE, which in PostgreSQL does not block checks of foreign keys.
+        """
+
+
+class Row(NamedTuple):
+    """The identity of an entity's row."""
+
+    source: RowSource
+    key: Hashable
+
+
+class RowReader:
+    """Reads rows on the connection of a transaction."""
+
+    def __init__(self, transaction: OpenTransaction) -> None:
+        self._transaction = transaction
+        # Whether the statement that the guard sees is this reader's, and not the handler's.
+        self.is_reading = False
+
+    def read(
+        self, rows: Sequence[Row], names: tuple[str, ...], *, lock: bool = False
+    ) -> dict[Row, Sequence[object]]:
+        """Return the values of those rows that exist."""
+        found: dict[Row, Sequence[object]] = {}
+        self.is_reading = True
+        try:
+            for source, same_source in groupby(rows, lambda row: row.source):
+                keys = [row.key for row in same_source]
+                read = self._lock if lock else self._read
+                found |= {Row(source, key): row for key, row in read(source, keys, names).items()}
+        finally:
+            self.is_reading = False
+        return found
+
+    def lock(self, rows: Sequence[Row], names: tuple[str, ...]) -> dict[Row, Sequence[object]]:
+        """Like `read`, but return the latest values, and lock each row that the database can."""
+        found = self.read(rows, names, lock=True)
+        if not self._transaction.is_mysql:
+            # A policy of row level security can also hide a row from locking reads only.
+            found |= self.read([row for row in rows if row not in found], names)
+        return found
+
+    def _read(
+        self, source: RowSource, keys: Sequence[Hashable], names: tuple[str, ...]
+    ) -> Mapping[Hashable, Sequence[object]]:
+        return source.read(self._transaction.handle, keys, names, lock=False)
+
+    def _lock(
+        self, source: RowSource, keys: Sequence[Hashable], names: tuple[str, ...]
+    ) -> Mapping[Hashable, Sequence[object]]:
+        transaction = self._transaction
+        is_lockable = transaction.is_mysql or source.is_lockable.get(transaction.dialect)
+        if is_lockable is not None:
+            return source.read(transaction.handle, keys, names, lock=True) if is_lockable else {}
+        # The savepoint keeps a rejection from aborting the handler's transaction.
+        transaction.send(_SAVEPOINT)
+        try:
+            found = source.read(transaction.handle, keys, names, lock=True)
+            source.is_lockable[transaction.dialect] = True
+        except Exception as error:
+            if error_code(error) not in _CANNOT_LOCK:
+                raise
+            found = {}
+            source.is_lockable[transaction.dialect] = False
+            transaction.send(f"ROLLBACK TO {_SAVEPOINT}")
+        transaction.send(f"RELEASE {_SAVEPOINT}")
+        return found

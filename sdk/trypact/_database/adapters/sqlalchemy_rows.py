@@ -1,0 +1,112 @@
+"""Reports to `stale_rows` what the ORM of SQLAlchemy loads and writes."""
+
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import Any
+
+from sqlalchemy import ClauseElement, Column, Connection, Select, bindparam, event, select
+from sqlalchemy.orm import InstanceState, Mapper, QueryContext
+
+from trypact._database.adapters.row_reader import Row, RowSource
+from trypact._database.adapters.stale_rows import running_checks
+
+
+class _MappedTables(RowSource):
+    """The tables of a mapper."""
+
+    def __init__(self, mapper: Mapper[Any]) -> None:
+        super().__init__(tuple(table.description for table in mapper.tables))
+        self._mapper = mapper
+        # Attributes that are computed by a query, such as counts of other rows, are left out.
+        self.columns = {
+            attribute.key: column
+            for attribute in mapper.column_attrs
+            if isinstance(column := attribute.columns[0], Column)
+            and mapper.persist_selectable.c.contains_column(column)
+        }
+        self._select = lru_cache(maxsize=64)(self._build_select)
+
+    def read(
+        self, connection: Connection, keys: Sequence[Any], names: tuple[str, ...], *, lock: bool
+    ) -> Mapping[Hashable, Sequence[object]]:
+        statement = self._select(names, lock=lock)
+        found = {}
+        # One statement for each row, as in a flush. MySQL may lock a whole table for a list.
+        for key in keys:
+            values = {f"key_{n}": value for n, value in enumerate(key)}
+            if (row := connection.execute(statement, values).first()) is not None:
+                found[key] = row
+        return found
+
+    def _build_select(self, names: tuple[str, ...], *, lock: bool) -> Select[Any]:
+        key = self._mapper.primary_key
+        statement = (
+            select(*[self.columns[name] for name in names] or key)
+            .select_from(self._mapper.persist_selectable)
+            .where(*[column == bindparam(f"key_{n}") for n, column in enumerate(key)])
+        )
+        return statement.with_for_update(key_share=True) if lock else statement
+
+    def values_of(
+        self, state: InstanceState[Any], names: Collection[str] | None
+    ) -> Iterator[tuple[str, object]]:
+        """Yield the loaded columns of an entity, or those of them that have the given names."""
+        values = state.dict
+        for name in self.columns:
+            if name in values and (names is None or name in names):
+                yield name, values[name]
+
+
+_tables_of = lru_cache(maxsize=None)(_MappedTables)
+
+
+def listen_to_entities() -> None:
+    """Listen to the entities of all mappers. Call it only once."""
+    # First, because the application's listeners may change the loaded values.
+    event.listen(Mapper, "load", _on_load, raw=True, insert=True)
+    event.listen(Mapper, "refresh", _on_load, raw=True, insert=True)
+    event.listen(Mapper, "after_insert", _after_insert, raw=True)
+    event.listen(Mapper, "before_update", _before_update, raw=True)
+    event.listen(Mapper, "before_delete", _before_delete, raw=True)
+
+
+def _on_load(
+    state: InstanceState[Any], context: object, names: Collection[str] | None = None
+) -> None:
+    if (checks := running_checks()) is None:
+        return
+    tables = _tables_of(state.mapper)
+    values = tables.values_of(state, names)
+    if isinstance(context, QueryContext):
+        # The latest statement may be another query, if the handler has delayed reading this result.
+        may_lock = getattr(context.query, "_for_update_arg", None) is not None
+        checks.note_load(state, Row(tables, state.identity), values, may_lock=may_lock)
+    elif names is not None:
+        # The session has applied an `update()` to its entities.
+        checks.note_computed(state, values)
+
+
+def _after_insert(mapper: Mapper[Any], connection: Connection, state: InstanceState[Any]) -> None:
+    if checks := running_checks(connection):
+        key = tuple(mapper.primary_key_from_instance(state.object))
+        checks.note_lock(Row(_tables_of(mapper), key))
+
+
+def _before_update(mapper: Mapper[Any], connection: Connection, state: InstanceState[Any]) -> None:
+    if (checks := running_checks(connection)) is None:
+        return
+    columns = _tables_of(mapper).columns
+    modified = columns.keys() - state.unmodified
+    computed = {name for name in modified if _is_sql(state.dict.get(name))}
+    checks.forget(state, computed)
+    if any(state.attrs[name].history.has_changes() for name in modified - computed):
+        checks.before_write([(state, state.identity)])
+
+
+def _before_delete(mapper: Mapper[Any], connection: Connection, state: InstanceState[Any]) -> None:
+    if checks := running_checks(connection):
+        checks.before_write([(state, state.identity)])
+
+
+def _is_sql(value: object) -> bool:
+    return isinstance(value, ClauseElement) or hasattr(value, "__clause_element__")

@@ -1,0 +1,439 @@
+"""A handler loses no update of an entity, and a correct handler keeps its result, with each ORM."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from decimal import Decimal
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+import trypact
+from trypact._call import Ok
+from trypact._database.adapters.row_reader import RowReader
+from trypact._database.adapters.sql_text import locks_result
+from trypact._database.adapters.stale_rows import RUNS_MAX
+from trypact._database.running_handler import running_transaction
+from trypact._enums import Operation
+from trypact._participant.completion import _Pending
+from trypact.fence._rules import RUN_INDIVIDUALLY
+from trypact.inbox import Consumer, Inbox
+from trypact.outbox import Message
+from trypact.outbox._subscription import Delivery
+
+from tests.sdk.fence.orms import Account, Bank, DjangoOrm, Orm, SqlAlchemyOrm
+from tests.sdk.fence.stock import open_store
+from tests.support.calls import answer_many, answer_one, on_worker
+from tests.support.waiting import SECONDS_MAX
+
+STORES = {
+    "SQLAlchemy": ("postgresql", "mariadb", "mysql"),
+    "async SQLAlchemy": ("asyncpg", "psycopg, async", "mariadb+asyncmy", "mysql+asyncmy"),
+    "Django": ("django postgresql", "django mariadb", "django mysql"),
+}
+ALL = [(orm, store) for orm, stores in STORES.items() for store in stores]
+SQLALCHEMY = [each for each in ALL if each[0] != "Django"]
+POSTGRESQL = [(orm, stores[0]) for orm, stores in STORES.items()]
+OWN_UPDATE = "UPDATE account SET cents = cents + 5 WHERE id = {}"
+
+on = partial(pytest.mark.parametrize, ("orm_name", "name"))
+
+
+@pytest.fixture
+def bank(
+    orm_name: str, name: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> Iterator[Bank]:
+    store = open_store(name, request, tmp_path)
+    yield Bank(store)
+    store.close()
+
+
+@pytest.fixture
+def comparisons(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """The rows that trypact has locked itself."""
+    rows: list[object] = []
+    lock = RowReader.lock
+
+    def record(reader: RowReader, locked: Any, names: Any) -> Any:
+        rows.extend(locked)
+        return lock(reader, locked, names)
+
+    monkeypatch.setattr(RowReader, "lock", record)
+    return rows
+
+
+def debit(orm: Orm, account: Any) -> None:
+    account.cents -= 1
+    orm.save(account)
+
+
+def unlocked(bank: Bank, orm: Orm) -> None:
+    account = orm.get()
+    bank.interfere()
+    debit(orm, account)
+
+
+# ---------------------------------------------------------------- concurrent changes
+
+
+def locked_too_late(bank: Bank, orm: Orm) -> None:
+    account = orm.get()
+    bank.interfere()
+    orm.get(lock=True)
+    debit(orm, account)
+
+
+def loaded_on_access(bank: Bank, orm: Orm) -> None:
+    account = orm.get(only="rate")
+    account.cents -= 1
+    bank.interfere()
+    orm.save(account)
+
+
+def after_an_own_update(bank: Bank, orm: Orm) -> None:
+    account = orm.get()
+    bank.interfere()
+    orm.sql(OWN_UPDATE.format(1))
+    debit(orm, account)
+
+
+def catching_everything(bank: Bank, orm: Orm) -> None:
+    with suppress(Exception):
+        unlocked(bank, orm)
+
+
+def refusing_afterwards(bank: Bank, orm: Orm) -> None:
+    account = orm.get()
+    bank.interfere()
+    debit(orm, account)
+    if account.cents == 99:
+        raise trypact.Refuse("stale")
+
+
+def in_bulk(bank: Bank, orm: Orm) -> None:
+    accounts = [orm.get(1), orm.get(2)]
+    bank.interfere()
+    for account in accounts:
+        account.cents -= 1
+    orm.save_all(accounts, "cents")
+
+
+@on(ALL)
+def test_handler_runs_again_when_its_row_has_changed(bank: Bank) -> None:
+    handlers = (
+        *(unlocked, locked_too_late, loaded_on_access, after_an_own_update),
+        *(catching_everything, refusing_afterwards, in_bulk),
+    )
+    results = {}
+    for handler in handlers:
+        bank.commit("UPDATE account SET cents = 100")
+        results[handler.__name__] = bank.run(partial(handler, bank)), bank.value(), bank.runs
+
+    assert results == dict.fromkeys(results, (Ok(), 89, 2))
+
+
+@on(ALL)
+def test_changes_of_documents_and_inherited_tables_are_not_lost(bank: Bank) -> None:
+    def tag(orm: Orm) -> None:
+        account = orm.get()
+        account.extra["tags"].append("own")
+        bank.interfere("""UPDATE account SET extra = '{"tags": ["other"]}'""")
+        orm.save(account, "extra")
+
+    def reward(orm: Orm) -> None:
+        savings = orm.get(2, orm.Savings)
+        bank.interfere("UPDATE savings SET bonus = bonus + 10")
+        savings.bonus += 1
+        orm.save(savings)
+
+    assert bank.run(tag) == bank.run(reward) == Ok()
+    assert '"other", "own"' in str(bank.value("SELECT CONCAT(extra, '') FROM account WHERE id = 1"))
+    assert bank.value("SELECT bonus FROM savings") == 111
+
+
+@on(ALL)
+@pytest.mark.filterwarnings("ignore:DELETE statement on table")
+@pytest.mark.parametrize(
+    ("other", "paid"), [("UPDATE account SET cents = 90", [90]), ("DELETE FROM account", [])]
+)
+def test_deleted_entity_is_paid_out_once(bank: Bank, other: str, paid: list[int]) -> None:
+    payouts = []
+
+    def close(orm: Orm) -> None:
+        payouts.clear()
+        if account := orm.get():
+            bank.interfere(f"{other} WHERE id = 1")
+            payouts.append(account.cents)
+            orm.delete(account)
+
+    assert (bank.run(close), payouts, bank.value()) == (Ok(), paid, None)
+
+
+@on(POSTGRESQL)
+def test_lock_of_a_rolled_back_savepoint_is_not_trusted(bank: Bank) -> None:
+    def handler(orm: Orm) -> None:
+        with suppress(KeyError), orm.savepoint():
+            account = orm.get(lock=True)
+            raise KeyError
+        bank.interfere()
+        debit(orm, account)
+
+    assert (bank.run(handler), bank.value()) == (Ok(), 89)
+
+
+@on(ALL)
+def test_handler_loses_no_update_after_an_earlier_read(bank: Bank) -> None:
+    """On MySQL, that read begins the snapshot, so a later lock does not refresh plain reads."""
+
+    def handler(orm: Orm) -> None:
+        orm.get(2)
+        if bank.runs <= 2:
+            bank.commit("UPDATE account SET cents = cents - 10 WHERE id = 1")
+        orm.get(lock=True, only="rate")
+        debit(orm, orm.get())
+
+    assert bank.run(handler) == Ok()
+    assert bank.value() == 99 - 10 * min(bank.runs, 2)
+
+
+@on(ALL)
+def test_result_that_is_read_late_is_not_taken_for_locked(bank: Bank) -> None:
+    def handler(orm: Orm) -> None:
+        if isinstance(orm, DjangoOrm):
+            accounts = orm.accounts.order_by("-id").iterator()
+            next(accounts)
+        else:
+            accounts = iter(orm.session.scalars(sa.select(Account).where(Account.id == 1)))
+        bank.interfere()
+        orm.get(2, lock=True)
+        debit(orm, next(accounts))
+
+    assert (bank.run(handler), bank.value()) == (Ok(), 89)
+
+
+@on(ALL)
+@pytest.mark.parametrize("has_mutex", [False, True], ids=["no lock", "early unlock"])
+def test_hot_row_needs_at_most_two_runs_for_each_call(bank: Bank, has_mutex: bool) -> None:
+    mutex, runs = threading.Lock(), []
+
+    def handler(call: Any, orm: Orm) -> None:
+        runs.append(call.xid)
+        with mutex if has_mutex else nullcontext():
+            debit(orm, orm.get())
+
+    participant = bank.participant(bank.handler(handler))
+    with ThreadPoolExecutor(8) as threads:
+        calls = [bank.new_call() for _ in range(24)]
+        answers = list(threads.map(partial(answer_one, participant), calls, timeout=SECONDS_MAX))
+
+    assert (answers, bank.value()) == ([Ok()] * 24, 76)
+    assert max(map(runs.count, runs)) <= 2
+
+
+@on(ALL)
+def test_call_is_postponed_when_each_run_finds_another_stale_row(bank: Bank) -> None:
+    def handler(orm: Orm) -> None:
+        account = orm.get(10 + bank.runs)
+        bank.commit(OWN_UPDATE.format(account.id))
+        debit(orm, account)
+
+    for run in range(1, RUNS_MAX + 1):
+        bank.commit(f"INSERT INTO account (id, cents) VALUES ({10 + run}, 0)")
+
+    with pytest.raises(trypact.RetryLater):
+        bank.run(handler)
+    assert bank.value("SELECT SUM(cents) FROM account WHERE id > 10") == 5 * RUNS_MAX
+
+
+# ---------------------------------------------------------------- other kinds of handlers
+
+
+@on(ALL)
+def test_calls_of_a_stale_batch_run_individually(bank: Bank) -> None:
+    def handler(calls: Any, orm: Orm) -> None:
+        account = orm.get()
+        bank.interfere()
+        account.cents -= len(calls)
+        orm.save(account)
+
+    participant = bank.participant(trypact.batch_handler(bank.handler(handler)))
+    calls = [bank.new_call(), bank.new_call()]
+
+    assert answer_many(participant, calls) == [RUN_INDIVIDUALLY] * 2
+    assert [answer_one(participant, call) for call in calls] == [Ok()] * 2
+    assert bank.value() == 88
+
+
+@on(ALL)
+def test_effect_of_a_completer_runs_again(bank: Bank) -> None:
+    handler = bank.handler(lambda call, orm: unlocked(bank, orm))
+    effect: Any = partial(handler, None)
+    assert bank.run(lambda orm: trypact.PENDING) != Ok()
+    bank.runs = 0
+
+    on_worker(bank.fence, _Pending("x0", "b", Operation.DELIVER).commit, bank.fence, effect, None)
+
+    assert (bank.value(), bank.runs) == (89, 2)
+
+
+@on(SQLALCHEMY)
+def test_handler_of_a_consumer_runs_again(bank: Bank) -> None:
+    inbox = Inbox("bank")
+    with bank.store.observer.begin() as connection:
+        inbox.create_tables(connection)
+    engine = getattr(bank.store, "async_engine", bank.store.observer)
+    consumer = Consumer(engine, inbox, bank.handler(lambda message, orm: unlocked(bank, orm)))
+
+    assert asyncio.run(consumer.handle(Delivery(Message("paid"), redelivered=False, on_ack=None)))
+    assert (bank.value(), bank.runs) == (89, 2)
+
+
+# ---------------------------------------------------------------- correct handlers
+
+
+def locked(orm: Orm) -> None:
+    debit(orm, orm.get(lock=True))
+
+
+def refreshed_with_a_lock(orm: Orm) -> None:
+    account = orm.get()
+    orm.refresh(account, lock=True)
+    debit(orm, account)
+
+
+def computed(orm: Orm) -> None:
+    account = orm.get()
+    account.cents = orm.column("cents") - 1
+    orm.save(account, "cents")
+
+
+def loaded_after_the_lock(orm: Orm) -> None:
+    orm.get(lock=True)
+    debit(orm, orm.get())
+
+
+@on(ALL)
+def test_locked_or_computed_values_are_not_compared(bank: Bank, comparisons: list[object]) -> None:
+    handlers: list[Callable[[Orm], None]] = [locked, refreshed_with_a_lock, computed]
+    if bank.store.observer.dialect.name == "postgresql":
+        handlers.append(loaded_after_the_lock)
+
+    assert [bank.run(handler) for handler in handlers] == [Ok()] * len(handlers)
+    assert (bank.value(), comparisons) == (100 - len(handlers), [])
+
+
+@on(ALL)
+def test_values_that_the_database_rounds_cause_no_second_run(bank: Bank) -> None:
+    def handler(orm: Orm) -> None:
+        for account in (orm.get(), orm.create(10 + bank.value(), cents=5)):
+            for number in range(3):
+                account.rate, account.score = Decimal("1.005") + number, 1 / (3 + number)
+                account.extra = {"z": number, "a": (0.1, None)}
+                debit(orm, account)
+                if number:
+                    orm.refresh(account)
+
+    assert [(bank.run(handler), bank.runs) for _ in range(2)] == [(Ok(), 1)] * 2
+    assert bank.value() == 94
+
+
+@on(POSTGRESQL)
+def test_nan_causes_no_second_run(bank: Bank) -> None:
+    bank.commit("UPDATE account SET score = 'NaN'")
+
+    assert (bank.run(lambda orm: debit(orm, orm.get())), bank.runs) == (Ok(), 1)
+
+
+@on(ALL)
+def test_own_change_of_a_loaded_row_costs_one_more_run(bank: Bank) -> None:
+    keys = count(10)
+
+    def update_and_save(orm: Orm, key: int = 1) -> None:
+        account = orm.get(key)
+        orm.sql(OWN_UPDATE.format(key))
+        debit(orm, account)
+
+    def insert_first(orm: Orm) -> None:
+        orm.sql(f"INSERT INTO account (id, cents) VALUES ({(key := next(keys))}, 50)")
+        update_and_save(orm, key)
+
+    assert (bank.run(update_and_save), bank.runs, bank.value()) == (Ok(), 2, 99)
+    assert (bank.run(insert_first), bank.runs) == (Ok(), 2)
+    assert bank.value("SELECT SUM(cents) FROM account WHERE id >= 10") == 49
+
+
+@on(ALL)
+def test_change_that_the_guard_does_not_see_costs_at_most_two_more_runs(bank: Bank) -> None:
+    def handler(orm: Orm) -> None:
+        account = orm.get()
+        running_transaction().send(OWN_UPDATE.format(1))
+        debit(orm, account)
+
+    assert (bank.run(handler), bank.value()) == (Ok(), 99)
+    assert bank.runs <= 3
+
+
+@on(ALL)
+def test_entity_from_a_cache_is_not_compared(bank: Bank) -> None:
+    cache = []
+    bank.run(lambda orm: cache.append(orm.get()))
+    bank.commit("UPDATE account SET cents = 90")
+
+    def handler(orm: Orm) -> None:
+        account = cache[0]
+        account.score = 2
+        orm.save(account, "score")
+
+    assert (bank.run(handler), bank.runs, bank.value()) == (Ok(), 1, 90)
+
+
+@on(SQLALCHEMY)
+def test_update_that_the_session_applies_causes_no_second_run(bank: Bank) -> None:
+    def handler(orm: SqlAlchemyOrm) -> None:
+        account = orm.get()
+        orm.session.execute(sa.update(Account).values(cents=Account.cents - 10))
+        debit(orm, account)
+
+    assert (bank.run(handler), bank.runs, bank.value()) == (Ok(), 1, 89)
+
+
+@on(POSTGRESQL)
+def test_view_that_cannot_be_locked_is_compared_without_a_lock(bank: Bank) -> None:
+    bank.commit(
+        "CREATE VIEW shown AS SELECT id, cents FROM account LEFT JOIN savings USING (id)"
+        " GROUP BY id;"
+        "CREATE RULE put AS ON UPDATE TO shown DO INSTEAD"
+        " UPDATE account SET cents = NEW.cents WHERE id = OLD.id"
+    )
+
+    def handler(orm: Orm) -> None:
+        shown = orm.get(1, orm.Shown)
+        bank.interfere()
+        debit(orm, shown)
+
+    assert (bank.run(handler), bank.value()) == (Ok(), 89)
+
+
+@pytest.mark.parametrize(
+    ("query", "is_locked"),
+    [
+        ("SELECT a.x FROM a WHERE a.id = 1 FOR UPDATE", True),
+        ('SELECT "a"."x" FROM "a" LIMIT 21 FOR NO KEY UPDATE SKIP LOCKED', True),
+        ("SELECT `a`.`x` FROM `a` LOCK IN SHARE MODE", True),
+        ('SELECT "a"."x" FROM "a" JOIN "b" ON ("a"."b" = "b"."id") FOR UPDATE OF "a" NOWAIT', True),
+        ("SELECT a.x FROM a", False),
+        ("SELECT a.x FROM a FOR KEY SHARE", False),
+        ("SELECT ab.x FROM ab FOR UPDATE", False),
+        ("SELECT a.x FROM a JOIN b ON a.b = b.id FOR UPDATE OF b", False),
+        ("SELECT a_1.x FROM a JOIN a AS a_1 ON a.parent = a_1.id FOR UPDATE OF a", False),
+        ("SELECT a.x FROM (SELECT b.id FROM b FOR UPDATE) AS c JOIN a ON a.b = c.id", False),
+        ("SELECT c.x FROM (SELECT a.x FROM a) AS c FOR UPDATE", False),
+    ],
+)
+def test_query_locks_its_result(query: str, is_locked: bool) -> None:
+    assert locks_result(query, ("a",)) is is_locked
