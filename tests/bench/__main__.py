@@ -30,7 +30,7 @@ from tests.bench.peers.case import peers
 from tests.bench.plan import Plan, Step
 from tests.bench.processes import Processes
 from tests.bench.recovery import recovery
-from tests.bench.release import order, release
+from tests.bench.release import order, rates, release
 from tests.bench.results import BenchmarkResults, Table
 from tests.bench.shop import shop
 from tests.bench.soak import soak
@@ -61,6 +61,7 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "peers": peers,
     "shop": shop,
     "order": order,
+    "rates": rates,
     "soak": soak,
 }
 # The cases of the published page -> their fields of the results.

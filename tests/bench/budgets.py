@@ -18,6 +18,8 @@ from tests.bench.transfer.loads import USUAL, describe, title
 
 # Against the last release.
 COUNT_RATIO_MAX = 1.05
+# The figure of a comparison that is no cost.
+RATE = "rate per second"
 # An order on PostgreSQL with any share of refusals.
 BASKET_ROUND_TRIPS_MAX = 1.5
 # The rate of a checkout with a `def` view, as a multiple of the rate of each other system.
@@ -124,6 +126,9 @@ def release_budgets(results: BenchmarkResults) -> Iterator[Budget]:
             name = f"{one.load}: {one.figure} / in {results.last_release}"
             budget = at_most(name, one.now / one.released, COUNT_RATIO_MAX, "{:.2f} x")
             yield budget._replace(is_count=True)
+        elif one.figure == RATE:
+            name = f"{one.load}: rate / in {results.last_release}"
+            yield at_least(name, one.ratio, NO_LOSS_RATIO_MIN, "{:.2f} x")
 
 
 def _baskets(results: BenchmarkResults) -> Iterator[Budget]:

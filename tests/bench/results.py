@@ -165,7 +165,7 @@ class Comparison(msgspec.Struct, frozen=True):
     figure: str
     released: float
     now: float
-    # Whether it is a count, which hardly depends on the machine, or CPU time.
+    # Whether it is a count, which hardly depends on the machine, or else CPU time or a rate.
     is_count: bool = False
 
     @property

@@ -415,11 +415,15 @@ def test_release_compares_a_transfer_and_an_order_with_the_last_release(
     monkeypatch.setattr(release, "COUNTED_TRANSFERS", 10)
     monkeypatch.setattr(release, "SPARSE_TRANSFERS", 2)
     monkeypatch.setattr(release, "RELEASE_LOADS", [USUAL])
+    monkeypatch.setattr(release, "RATE_CHECKOUTS", release.RATE_CHECKOUTS[:1])
+    monkeypatch.setattr(release, "RATE_LOADS", release.RATE_LOADS[:1])
     for step in release.release(TINY):
         step.run(processes, collected)
 
     assert [one.load for one in collected.comparisons if not one.is_count] == [
         "statement, 64 clients",
+        "checkout, 64 clients",
+        "plain, 64 clients",
         "order of the shop, 64 buyers",
     ]
 

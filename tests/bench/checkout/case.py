@@ -9,6 +9,7 @@ import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from statistics import median
 
 from msgspec.structs import replace
@@ -26,6 +27,7 @@ from tests.bench.results import BenchmarkResults, Checkout, CheckoutLoad
 from tests.bench.transfer import accounts
 from tests.bench.transfer.loads import ACCOUNTS, MONEY
 from tests.bench.transfer.system import READY, Bank, CpuTimes, Deployment, cpu_per_transaction
+from tests.support.repository import ROOT
 from tests.support.routines import Session
 from tests.support.servers.process import ServerProcess, free_port
 from tests.support.waiting import SECONDS_MAX
@@ -96,8 +98,10 @@ class Shop:
 class Shops(Deployment):
     """A coordinator, and a shop for each system. The clients run in this process."""
 
-    def __init__(self, processes: Processes, stack: contextlib.ExitStack) -> None:
-        super().__init__(processes, stack)
+    def __init__(
+        self, processes: Processes, stack: contextlib.ExitStack, tree: Path = ROOT
+    ) -> None:
+        super().__init__(processes, stack, tree=tree)
         self._shops: dict[str, Shop] = {}
         self._keys = itertools.count()
         self._draw = random.Random(0)
