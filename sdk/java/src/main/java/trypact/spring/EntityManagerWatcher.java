@@ -18,22 +18,26 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 
-/** Shows {@link RouterCheck} the calls of the EntityManager in the fence's transaction. */
+/** Shows a check the calls of the EntityManager in the fence's transaction. */
 final class EntityManagerWatcher implements InvocationHandler {
+  enum Use {
+    READ,
+    CHANGE_OF_ENTITY,
+    WRITING_QUERY
+  }
+
   // Spring's shared EntityManager reads this field for each call.
   private static final Field ENTITY_MANAGER =
       ReflectionUtils.findField(EntityManagerHolder.class, "entityManager");
-  private static final Set<String> WRITES = Set.of("persist", "merge", "remove");
+  private static final Set<String> CHANGES = Set.of("persist", "merge", "remove");
   private static final Pattern READS =
       Pattern.compile("find|getReference|refresh|lock|create.*Query");
-  private static final Pattern WRITING_QUERY =
-      Pattern.compile("(?is)\\s*(insert|update|delete|merge|replace)\\b.*");
 
   private final EntityManager target;
-  private final Predicate<Boolean> isWrong;
+  private final Predicate<Use> isWrong;
   private final Runnable reject;
 
-  private EntityManagerWatcher(EntityManager target, Predicate<Boolean> isWrong, Runnable reject) {
+  private EntityManagerWatcher(EntityManager target, Predicate<Use> isWrong, Runnable reject) {
     this.target = target;
     this.isWrong = isWrong;
     this.reject = reject;
@@ -42,10 +46,10 @@ final class EntityManagerWatcher implements InvocationHandler {
   /**
    * Watches the EntityManager of this thread, if it has one. Returns the function that ends this.
    *
-   * @param isWrong receives whether a call writes, and returns whether it must be rejected now
+   * @param isWrong returns whether a call must be rejected now
    */
   static Runnable install(
-      PlatformTransactionManager manager, Predicate<Boolean> isWrong, Runnable reject) {
+      PlatformTransactionManager manager, Predicate<Use> isWrong, Runnable reject) {
     if (!(manager instanceof JpaTransactionManager jpa)
         || !(TransactionSynchronizationManager.getResource(jpa.getEntityManagerFactory())
             instanceof EntityManagerHolder holder)) {
@@ -65,8 +69,8 @@ final class EntityManagerWatcher implements InvocationHandler {
   @Override
   public Object invoke(Object proxy, Method method, Object[] arguments) throws Throwable {
     String name = method.getName();
-    boolean usesDatabase = WRITES.contains(name) || READS.matcher(name).matches();
-    if (usesDatabase && isWrong.test(WRITES.contains(name) || isWritingQuery(arguments[0]))) {
+    boolean usesDatabase = CHANGES.contains(name) || READS.matcher(name).matches();
+    if (usesDatabase && isWrong.test(useOf(name, arguments[0]))) {
       reject.run();
     }
     try {
@@ -76,9 +80,16 @@ final class EntityManagerWatcher implements InvocationHandler {
     }
   }
 
+  private static Use useOf(String method, Object argument) {
+    if (CHANGES.contains(method)) {
+      return Use.CHANGE_OF_ENTITY;
+    }
+    return method.endsWith("Query") && isWritingQuery(argument) ? Use.WRITING_QUERY : Use.READ;
+  }
+
   private static boolean isWritingQuery(Object query) {
     return query instanceof CriteriaUpdate
         || query instanceof CriteriaDelete
-        || (query instanceof String text && WRITING_QUERY.matcher(text).matches());
+        || (query instanceof String text && StatementWatcher.isWrite(text));
   }
 }

@@ -1,18 +1,11 @@
 package trypact.spring;
 
-import java.lang.reflect.InvocationHandler;
-import java.lang.reflect.InvocationTargetException;
-import java.lang.reflect.Method;
-import java.lang.reflect.Proxy;
-import java.sql.Connection;
-import java.sql.Statement;
 import java.util.function.Predicate;
 import java.util.regex.Pattern;
 import org.springframework.jdbc.datasource.ConnectionHolder;
 import org.springframework.transaction.PlatformTransactionManager;
-import org.springframework.util.ClassUtils;
-import org.springframework.util.ReflectionUtils;
 import trypact.internal.jdbc.Router;
+import trypact.spring.EntityManagerWatcher.Use;
 
 /**
  * Compares the database that a handler selects with that of the fence's transaction.
@@ -22,20 +15,11 @@ import trypact.internal.jdbc.Router;
  * handler.
  */
 final class RouterCheck {
-  private static final Method SET_CONNECTION =
-      ReflectionUtils.findMethod(ConnectionHolder.class, "setConnection", Connection.class);
-  private static final boolean HAS_JPA =
-      ClassUtils.isPresent("org.springframework.orm.jpa.JpaTransactionManager", null)
-          && ClassUtils.isPresent("jakarta.persistence.EntityManager", null);
   // A query may begin with comments and parentheses. After WITH, it must contain no other verb.
   private static final Pattern QUERY =
       Pattern.compile(
           "(?is)(\\s|\\(|/\\*.*?\\*/|--[^\\n]*\\n)*+"
               + "(select|show|with(?!.*\\b(insert|(?<!for )update|delete|merge)\\b))\\b");
-
-  static {
-    ReflectionUtils.makeAccessible(SET_CONNECTION);
-  }
 
   // Null if the DataSource is no router.
   private final Router router;
@@ -77,8 +61,7 @@ final class RouterCheck {
   }
 
   /**
-   * Checks each statement of JdbcTemplate, MyBatis and other users of Spring's connection. JPA has
-   * the connection itself, so the calls of its EntityManager are checked instead.
+   * Checks each statement on Spring's connection, and each call of the EntityManager.
    *
    * @param reject throws for a statement that would reach the wrong database
    */
@@ -86,10 +69,15 @@ final class RouterCheck {
     if (router == null) {
       return;
     }
-    var watcher = new Watcher(holder.getConnection(), null, reject);
-    ReflectionUtils.invokeMethod(SET_CONNECTION, holder, watcher.as(Connection.class));
-    if (HAS_JPA) {
-      Predicate<Boolean> isWrong = writes -> selectsOtherDatabase() && (writes || !hasReplicas);
+    StatementWatcher.install(
+        holder,
+        sql -> {
+          if (selectsOtherDatabase() && !(hasReplicas && QUERY.matcher(sql).lookingAt())) {
+            reject.run();
+          }
+        });
+    if (SpringCallerState.HAS_JPA) {
+      Predicate<Use> isWrong = use -> selectsOtherDatabase() && (use != Use.READ || !hasReplicas);
       restore = EntityManagerWatcher.install(manager, isWrong, reject);
     }
   }
@@ -97,50 +85,5 @@ final class RouterCheck {
   /** Ends the checks of an EntityManager, which may outlast the transaction. */
   void close() {
     restore.run();
-  }
-
-  /** Stands for the connection, or for one of its statements. */
-  private final class Watcher implements InvocationHandler {
-    private final Object target;
-    // The text of a prepared statement; otherwise null.
-    private final String prepared;
-    private final Runnable reject;
-
-    Watcher(Object target, String prepared, Runnable reject) {
-      this.target = target;
-      this.prepared = prepared;
-      this.reject = reject;
-    }
-
-    Object as(Class<?> type) {
-      return Proxy.newProxyInstance(getClass().getClassLoader(), new Class<?>[] {type}, this);
-    }
-
-    @Override
-    public Object invoke(Object proxy, Method method, Object[] arguments) throws Throwable {
-      String name = method.getName();
-      if (name.equals("equals")) {
-        return proxy == arguments[0];
-      }
-      String sql = arguments != null && arguments[0] instanceof String text ? text : prepared;
-      // A batch is checked when it is filled, because it may be sent under another selection.
-      if (name.equals("addBatch") || (name.startsWith("execute") && !name.endsWith("Batch"))) {
-        check(sql);
-      }
-      try {
-        Object result = method.invoke(target, arguments);
-        Class<?> type = method.getReturnType();
-        boolean isStatement = Statement.class.isAssignableFrom(type);
-        return isStatement ? new Watcher(result, sql, reject).as(type) : result;
-      } catch (InvocationTargetException error) {
-        throw error.getCause();
-      }
-    }
-
-    private void check(String sql) {
-      if (selectsOtherDatabase() && !(hasReplicas && QUERY.matcher(sql).lookingAt())) {
-        reject.run();
-      }
-    }
   }
 }

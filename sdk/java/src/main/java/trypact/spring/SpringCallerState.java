@@ -19,9 +19,10 @@ import trypact.internal.CallerState;
 final class SpringCallerState implements CallerState {
   private static final boolean HAS_JDBC =
       isPresent("org.springframework.jdbc.datasource.ConnectionHolder");
-  static final boolean HAS_HIBERNATE =
-      isPresent("org.springframework.orm.jpa.EntityManagerHolder")
-          && isPresent("org.hibernate.Session");
+  static final boolean HAS_JPA =
+      isPresent("org.springframework.orm.jpa.JpaTransactionManager")
+          && isPresent("jakarta.persistence.EntityManager");
+  static final boolean HAS_HIBERNATE = HAS_JPA && isPresent("org.hibernate.Session");
 
   @Override
   public boolean isInLocalTransaction() {

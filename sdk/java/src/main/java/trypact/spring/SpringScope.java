@@ -28,7 +28,8 @@ import trypact.participant.Refuse;
  * it than under a controller fails the call, even if the handler catches the exception.
  *
  * <p>A monitor or an ignored timeout may be harmless. So they fail only a Try that can be
- * cancelled, and cause a warning in the other calls, which the coordinator would retry forever.
+ * cancelled, and cause a warning in the other calls, which the coordinator would retry forever. For
+ * the same reason, the SQL of a readOnly method is checked only in such a Try.
  */
 final class SpringScope {
   static final ThreadLocal<SpringScope> CURRENT = new ThreadLocal<>();
@@ -36,6 +37,8 @@ final class SpringScope {
   private static final String READ_ONLY =
       "is readOnly, but has changed an entity, which the fence would commit; remove the"
           + " change or readOnly";
+  private static final String WRITES_IN_READ_ONLY =
+      "is readOnly, but sends a statement that writes; remove the statement or readOnly";
   private static final String IN_MONITOR =
       "runs inside the synchronized code of %s, which releases its lock before the fence commits,"
           + " so concurrent calls can lose updates; replace synchronized with a conditional"
@@ -58,6 +61,8 @@ final class SpringScope {
   private final RouterCheck routing;
   private final Interruptions interruptions;
   private final boolean isCancellable;
+  // Null unless the call can be cancelled.
+  private final ReadOnlyCheck readOnly;
   private Method running;
   private TransactionDefinition lastCommitted;
   // The status of an open transaction that is separate from the fence's.
@@ -79,6 +84,7 @@ final class SpringScope {
     this.routing = routing;
     this.isCancellable = isCancellable;
     interruptions = new Interruptions(connection);
+    readOnly = isCancellable ? new ReadOnlyCheck(holder) : null;
     routing.watch(
         holder,
         this.manager,
@@ -153,15 +159,7 @@ final class SpringScope {
         || targetOf(call.getThis()) != manager
         || propagation == PROPAGATION_REQUIRES_NEW
         || propagation == PROPAGATION_NOT_SUPPORTED) {
-      if (!permitsSeparate && !wanted.isReadOnly()) {
-        throw reject(
-            wanted,
-            "would write outside of the fence, and again in each retry;"
-                + " let it join, make it readOnly, or call it in SpringTransactions.outsideFence");
-      }
-      Object begun = call.proceed();
-      separate = Objects.requireNonNullElse(separate, begun);
-      return begun;
+      return beginSeparate(call, wanted);
     }
     boolean isElsewhere = routing.selectsOtherDatabase();
     if (isElsewhere && !routing.permitsQueries()) {
@@ -173,13 +171,44 @@ final class SpringScope {
     checkAttributes(wanted);
     Ban ban = banOf(wanted, isElsewhere);
     try {
+      if (readOnly != null && wanted.isReadOnly()) {
+        readOnly.begin(manager, () -> rejectWrite(wanted));
+      }
       running = new Method(wanted, call.proceed(), ban);
     } catch (Throwable error) {
-      ban.writes.close();
+      endChecks(ban);
       throw error;
     }
     lastCommitted = null;
     return running.status;
+  }
+
+  private Object beginSeparate(MethodInvocation call, TransactionDefinition wanted)
+      throws Throwable {
+    if (!permitsSeparate && !wanted.isReadOnly()) {
+      throw reject(
+          wanted,
+          "would write outside of the fence, and again in each retry;"
+              + " let it join, make it readOnly, or call it in SpringTransactions.outsideFence");
+    }
+    var before = ReadOnlyCheck.holders();
+    Object begun = call.proceed();
+    if (isCancellable && !permitsSeparate) {
+      ReadOnlyCheck.watchSeparate(before, () -> permitsSeparate, () -> rejectWrite(wanted));
+    }
+    separate = Objects.requireNonNullElse(separate, begun);
+    return begun;
+  }
+
+  private void rejectWrite(TransactionDefinition method) {
+    throw reject(method, WRITES_IN_READ_ONLY);
+  }
+
+  private void endChecks(Ban ban) {
+    ban.writes.close();
+    if (readOnly != null) {
+      readOnly.end();
+    }
   }
 
   /** Starts to watch the writes that an outermost method must not make. */
@@ -232,7 +261,7 @@ final class SpringScope {
         manager.rollback(ended);
         throw error;
       } finally {
-        running.ban.writes.close();
+        endChecks(running.ban);
         running = null;
       }
     }

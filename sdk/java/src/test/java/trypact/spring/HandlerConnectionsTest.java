@@ -229,7 +229,7 @@ class HandlerConnectionsTest {
 
   private List<Way> ofManager(PlatformTransactionManager manager, boolean isJpa) {
     // MariaDB's driver does not enforce setReadOnly.
-    Fate ofReadOnly = database.toString().startsWith("jdbc:mariadb") ? Fate.ESCAPES : Fate.FAILS;
+    Fate ofReadOnly = database.toString().startsWith("jdbc:mariadb") ? Fate.JOINS : Fate.FAILS;
     var unguarded = new DataSourceTransactionManager(pool);
     Code separate = writeIn(manager, PROPAGATION_REQUIRES_NEW, false);
     return List.of(
@@ -245,10 +245,10 @@ class HandlerConnectionsTest {
             "another manager",
             Fate.FAILS,
             writeIn(TransactionGuard.of(unguarded), PROPAGATION_REQUIRED, false)),
-        new Way("readOnly", Fate.JOINS, writeIn(manager, PROPAGATION_REQUIRED, true)),
+        new Way("readOnly", ofReadOnly, writeIn(manager, PROPAGATION_REQUIRED, true)),
         new Way(
             "readOnly with REQUIRES_NEW",
-            ofReadOnly,
+            Fate.FAILS,
             writeIn(manager, PROPAGATION_REQUIRES_NEW, true)),
         new Way(
             "readOnly with NOT_SUPPORTED",

@@ -109,6 +109,7 @@ class SpringTransactionsTest {
       Database database,
       PlatformTransactionManager manager,
       Service service,
+      Mapper mapper,
       EntityManager entities) {}
 
   private static final String FAILED = "500 {'error':'handler_failed'}";
@@ -132,20 +133,24 @@ class SpringTransactionsTest {
       jpa.afterPropertiesSet();
       var manager = TransactionGuard.of(new JpaTransactionManager(jpa.getObject()));
       var entities = SharedEntityManagerCreator.createSharedEntityManager(jpa.getObject());
-      var proxy = new ProxyFactory(service(database, entities));
+      Mapper mapper = mapper(database);
+      var proxy = new ProxyFactory(service(database, mapper, entities));
       proxy.addAdvice(
           new TransactionInterceptor(
               (TransactionManager) manager, new AnnotationTransactionAttributeSource()));
-      setups.add(new Setup(database, manager, (Service) proxy.getProxy(), entities));
+      setups.add(new Setup(database, manager, (Service) proxy.getProxy(), mapper, entities));
     }
     return setups;
   }
 
-  private static Service service(Database database, EntityManager entities) throws Exception {
+  private static Mapper mapper(Database database) throws Exception {
     var sessions = new SqlSessionFactoryBean();
     sessions.setDataSource(database.pool);
     sessions.getObject().getConfiguration().addMapper(Mapper.class);
-    Mapper mapper = new SqlSessionTemplate(sessions.getObject()).getMapper(Mapper.class);
+    return new SqlSessionTemplate(sessions.getObject()).getMapper(Mapper.class);
+  }
+
+  private static Service service(Database database, Mapper mapper, EntityManager entities) {
     return (xid, error) -> {
       new JdbcTemplate(database.pool)
           .update("INSERT INTO effect VALUES (?, ?)", Database.id(), xid);
@@ -278,6 +283,75 @@ class SpringTransactionsTest {
   }
 
   @Test
+  void readOnlyMethodFailsWhenAFlushOrAnAlwaysDirtyEntityHidesItsChange() throws Exception {
+    EntityManager entities = setup.entities;
+    var added = new Effect();
+    added.id = Database.id();
+    List<Runnable> changes =
+        List.of(
+            () -> entities.find(Effect.class, xid).xid = "***",
+            () -> entities.remove(entities.find(Effect.class, xid)),
+            () -> entities.persist(added));
+    List<Runnable> covers = List.of(entities::flush, () -> entities.find(Converted.class, xid));
+    for (Runnable change : changes) {
+      for (Runnable cover : covers) {
+        Runnable method =
+            () -> {
+              change.run();
+              cover.run();
+            };
+        check(FAILED, "0 null", call -> writeThenReadOnly(method));
+      }
+    }
+  }
+
+  @Test
+  void readOnlyMethodMayFlushTheChangesOfEarlierMethods() throws Exception {
+    check(
+        "200 {'ok':null}",
+        "3 TRIED",
+        call -> {
+          writeThenReadOnly(setup.entities::flush);
+          setup.entities.createNativeQuery("DELETE FROM effect WHERE id = ''").executeUpdate();
+        });
+  }
+
+  @Test
+  void readOnlyMethodThatWritesWithSqlEndsAsUnderAController() throws Exception {
+    var template = new TransactionTemplate(setup.manager);
+    template.setReadOnly(true);
+    var jdbc = new JdbcTemplate(setup.database.pool);
+    List<Runnable> writes =
+        List.of(
+            () -> jdbc.update("/* audit */ DELETE FROM effect WHERE id = ''"),
+            () -> setup.mapper.insert(Database.id(), ""),
+            () ->
+                setup
+                    .entities
+                    .createNativeQuery("DELETE FROM effect WHERE id = ''")
+                    .executeUpdate());
+    for (Runnable write : writes) {
+      boolean commits = true;
+      try {
+        template.executeWithoutResult(status -> write.run());
+      } catch (RuntimeException rejected) {
+        commits = false;
+      }
+      var participant =
+          participant(
+              setup.database.pool,
+              call -> {
+                setup.mapper.insert(Database.id(), ""); // MyBatis now keeps its connection.
+                template.executeWithoutResult(status -> write.run());
+              });
+
+      assertEquals(
+          commits ? "200 {'ok':null}" : FAILED,
+          Database.call(participant, Database.id(), "try", "null"));
+    }
+  }
+
+  @Test
   void readOnlyMethodWarnsOnceWhenAnEntityIsAlwaysDirty() throws Exception {
     try (var log = new Log()) {
       check(
@@ -288,7 +362,7 @@ class SpringTransactionsTest {
             assertTrue(setup.entities.unwrap(Session.class).isDirty());
             assertEquals(FlushModeType.AUTO, setup.entities.getFlushMode());
           });
-      dirtyWarnings += log.containing("dirty even after a flush").size();
+      dirtyWarnings += log.containing("Converted.xid is always dirty").size();
     }
     assertEquals(1, dirtyWarnings);
   }
