@@ -73,7 +73,7 @@ func BatchMessage[Tx, P any](
 
 // batchRoute is a batch handler without the type of its payload.
 type batchRoute[Tx any] struct {
-	canDecode func(Envelope) bool
+	canJoin func(Envelope) bool
 	// Returns the answers in the order of the calls.
 	run func(context.Context, Tx, []Envelope) ([]Answer, error)
 	// The last second in which a batch has failed, in Unix time.
@@ -83,11 +83,12 @@ type batchRoute[Tx any] struct {
 }
 
 func serveBatches[Tx, P any](p *Participant[Tx], at route, handler BatchTryHandler[Tx, P]) {
-	canDecode := func(raw Envelope) bool {
-		_, err := decodeCall[P](raw)
-		return err == nil
+	canJoin := func(raw Envelope) bool {
+		call, err := decodeCall[P](raw)
+		// Only a call that runs alone keeps its generated values.
+		return err == nil && len(findGenerated(raw, &call.Payload)) == 0
 	}
-	p.batchRoutes[at] = &batchRoute[Tx]{canDecode: canDecode, run: handler.run}
+	p.batchRoutes[at] = &batchRoute[Tx]{canJoin: canJoin, run: handler.run}
 	p.handlers[at] = handler.runAlone
 }
 

@@ -131,7 +131,7 @@ func (b *batch[Tx]) run(ctx context.Context, limit timeLimit, calls []incomingCa
 		if call.argument, err = call.argumentWith(shortWait); err != nil {
 			return err
 		}
-		if b.handler.canDecode(call.Envelope) {
+		if b.handler.canJoin(call.Envelope) {
 			valid = append(valid, call)
 		}
 	}

@@ -28,9 +28,11 @@ type Call[P any] struct {
 	TraceParent string
 	Payload     P
 
-	tryResult     func() (string, error)
-	sharedResults []sharedResult
-	callbacks     *callbacks
+	tryResult func() (string, error)
+	// Calls trypact_generated; nil if no other call of the branch can need generated values.
+	exchangeGenerated func(own string) (string, error)
+	sharedResults     []sharedResult
+	callbacks         *callbacks
 }
 
 // AfterTransaction calls a function after the handler's local transaction commits or rolls back.
@@ -152,6 +154,9 @@ func decodeCall[P any](raw Envelope) (Call[P], error) {
 	if err := decode(raw.Payload, &payload); err != nil {
 		// A retry would have the same payload, so this is a refusal.
 		return Call[P]{}, &Refusal{Reason: "invalid payload: " + err.Error(), Failed: true}
+	}
+	if err := keepGenerated(raw, &payload); err != nil {
+		return Call[P]{}, err
 	}
 	return Call[P]{
 		Key:           raw.Key,

@@ -5,7 +5,7 @@ expires is framed with its expiry, so that a duplicate call returns the same one
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
@@ -151,6 +151,8 @@ class IncomingCall(NamedTuple):
     no_cancel: bool = False
     # For a Try: the record that its row keeps for the Confirm or Cancel. The participant adds it.
     effect: str = ""
+    # For a Try or Deliver: the generated values that its row keeps. The participant adds them.
+    generated: str = ""
 
     # The fence does not read the remaining fields.
     payload: bytes = b""
@@ -175,8 +177,9 @@ class IncomingCall(NamedTuple):
     # Whether the fence must wait between the handler and the commit, for a test of lost updates.
     slow_commit: bool = False
     slow_commit_ms: int = 0
-    # The argument of the handler, if the participant has already decoded it for the `effect`.
-    decoded: Call[object] | None = None
+    # Yields the handler's argument if the participant has decoded it for `effect` or `generated`.
+    # Only the first run gets it, because a handler may change its request.
+    decoded: Iterator[Call[object]] = iter(())
 
 
 class PendingType(Enum):

@@ -99,6 +99,9 @@ class Row(NamedTuple):
     # A pending status: the application's code is running. Another transaction sees this mark only
     # if that code has committed early.
     is_running: bool = False
+    # Until the branch has finished: the values that the request's class has generated for the first
+    # call, so that later calls see the same request.
+    generated: str = ""
 
 
 class Claim(NamedTuple):
@@ -117,6 +120,11 @@ class Claim(NamedTuple):
     def try_effect(self) -> str:
         """The stored effect of the Try, for a Confirm or Cancel."""
         return self.row.effect if self.row else ""
+
+    @property
+    def generated(self) -> str:
+        """The generated values of the branch: the stored ones, or else those of this call."""
+        return (self.row.generated if self.row else "") or self.call.generated
 
 
 class Rerun(Enum):
@@ -210,6 +218,8 @@ PENDING_STATUS: dict[Operation, Status] = {
     Operation.DELIVER: Status.DELIVER_PENDING,
 }
 
+_FINISHED = (Status.CONFIRMED, Status.CANCELLED, Status.DELIVERED)
+
 # Operations whose result is returned to the initiator.
 WITH_RESULT = frozenset({Operation.TRY, Operation.DELIVER})
 
@@ -229,6 +239,8 @@ SKIPPED_PREFIX = "skipped: "
 # Begins the reason of a running row. The routines of MySQL add the id of their connection.
 _RUNNING_PREFIX = "running in "
 RUNNING_REASON = f"{_RUNNING_PREFIX}Python"
+# Separates the generated values from the rest of a reason, in each status but REFUSED.
+GENERATED_SEPARATOR = "\x1f"
 
 
 def encode_row(row: Row) -> RowColumns:
@@ -241,7 +253,8 @@ def encode_row(row: Row) -> RowColumns:
     elif row.is_running:
         reason = RUNNING_REASON
     elif row.declined:
-        reason = _DECLINED_PREFIX[row.declined.failed] + row.declined.reason
+        text = row.declined.reason.replace(GENERATED_SEPARATOR, "?")
+        reason = _DECLINED_PREFIX[row.declined.failed] + text
     elif row.no_cancel:
         reason = _NO_CANCEL_REASON
     elif row.runs_again:
@@ -250,6 +263,8 @@ def encode_row(row: Row) -> RowColumns:
         reason = EFFECT_PREFIX + row.effect
     elif row.skipped_from:
         reason = SKIPPED_PREFIX + row.skipped_from
+    if row.generated:
+        reason += GENERATED_SEPARATOR + row.generated
     return RowColumns(row.action, row.kind, str(row.status), result, reason)
 
 
@@ -258,6 +273,9 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
     row = Row(action, kind, Status(status), result)
     if row.status is Status.REFUSED:
         return row._replace(refusal=Refused(reason, result == _FAILED_RESULT))
+    reason, _, generated = reason.partition(GENERATED_SEPARATOR)
+    if generated and row.status not in _FINISHED:
+        row = row._replace(generated=generated)
     if reason.startswith(SKIPPED_PREFIX) and row.status in DONE_STATUS.values():
         return row._replace(skipped_from=reason.removeprefix(SKIPPED_PREFIX))
     if reason.startswith(_RUNNING_PREFIX) and row.status in PENDING_STATUS.values():
@@ -265,7 +283,7 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
     if row.status is Status.TRIED and reason == _RUNS_AGAIN_REASON:
         return row._replace(runs_again=True)
     if row.status is Status.TRIED and reason.startswith(EFFECT_PREFIX):
-        return Row(action, kind, row.status, result, effect=reason.removeprefix(EFFECT_PREFIX))
+        return row._replace(effect=reason.removeprefix(EFFECT_PREFIX))
     if row.status is Status.TRY_PENDING:
         for failed, prefix in _DECLINED_PREFIX.items():
             if reason.startswith(prefix):
@@ -331,6 +349,8 @@ def transition_after_handler(claim: Claim, result: HandlerResult) -> Transition:
     """Return the transition of a call whose handler has run."""
     call = claim.call
     row = claim.row or new_row(call)
+    if call.generated:
+        row = row._replace(generated=claim.generated)
     is_try = call.operation is Operation.TRY
     if isinstance(result, bytes):
         kept = result if call.operation in WITH_RESULT else b""
@@ -418,7 +438,10 @@ def _refused(call: IncomingCall, code: str, why: str) -> Refused:
 
 def _changed(row: Row, status: Status, result: bytes = b"", effect: str = "") -> Row:
     """Return a row with another status. An empty result keeps the stored one."""
-    return Row(row.action, row.kind, status, result or row.result, effect=effect)
+    generated = "" if status in _FINISHED else row.generated
+    return Row(
+        row.action, row.kind, status, result or row.result, effect=effect, generated=generated
+    )
 
 
 def _refused_row(row: Row, refusal: Refused) -> Row:
@@ -446,7 +469,9 @@ def skip(claim: Claim) -> tuple[SkipResult, Row]:
         return SkipResult(True, row.skipped_from), row
     if RESOLUTIONS.get((call.operation, row.status)) in _NEEDS_NO_SKIP:
         return SkipResult(False, row.status), row
-    closed = _changed(row, DONE_STATUS[call.operation])._replace(skipped_from=row.status)
+    closed = _changed(row, DONE_STATUS[call.operation])._replace(
+        skipped_from=row.status, generated=""
+    )
     return SkipResult(True, row.status), closed
 
 

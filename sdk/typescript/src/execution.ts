@@ -4,9 +4,10 @@ import { parsed, type Route } from "./actions.js";
 import { AlreadyCompleted, CancelledBeforeCompletion, CompletionTooEarly } from "./answers.js";
 import { checkResultSize, Reserved, PENDING, Refuse, rejectFalse } from "./answers.js";
 import { ResultTooLarge, RetryLater, valueOf } from "./answers.js";
-import type { CallRequest, Key, LockWait } from "./call.js";
+import type { ArrivedCall, CallRequest, Key, LockWait } from "./call.js";
 import { Callbacks } from "./callbacks.js";
 import { type Fence, isLockTimeout, ROUTINES_VERSION, type Session } from "./fence.js";
+import { GeneratedValues, withGenerated } from "./generated.js";
 import { DOUBTFUL_RUNS_MAX, DoubtfulAnswer } from "./interruptions.js";
 import { type HandlerRun, Interruptions, prepareRun } from "./interruptions.js";
 import { parse, stringifyResult } from "./json.js";
@@ -149,7 +150,7 @@ export class Execution<C> {
       tryResult,
       afterTransaction: callbacks.add,
     };
-    const handle = async (db: C) => route.handle(db, await parsed(route, this.request, argument));
+    const handle = async (db: C) => route.handle(db, await this.#parse(session, argument));
     const handler: Scope = { isHandler: true, traceparent: call.traceparent };
     const postgresLimitMs = await prepareRun(session, run, call.timeoutMs);
     const interruptions = new Interruptions(session);
@@ -170,6 +171,20 @@ export class Execution<C> {
       await interruptions.checkRefusalOfOrm(postgresLimitMs, run.number === DOUBTFUL_RUNS_MAX);
     }
     return handling;
+  }
+
+  /** Returns the handler's call, with the values that `parse` has generated for the branch's Try. */
+  async #parse<T extends ArrivedCall>(session: Session<C>, call: T): Promise<T> {
+    const { route, request } = this;
+    const isOnlyCall = call.operation === "deliver" || request.hasNoCancel;
+    if (!route.parse || isOnlyCall) return parsed(route, request, call);
+    const generated = new GeneratedValues(call.payload);
+    const first = await parsed(route, request, call);
+    const again = async () =>
+      (await parsed(route, request, { ...call, ...request.takeInputs() })).payload;
+    const own = await generated.find(first.payload, again);
+    const ofTry = own && (await session.call("trypact_generated", this.#call, own));
+    return ofTry ? { ...first, payload: withGenerated(first.payload, ofTry) } : first;
   }
 
   async #store(session: Session<C>, result: unknown): Promise<string | null> {

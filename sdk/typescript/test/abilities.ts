@@ -191,6 +191,20 @@ for (const [type, read] of Object.entries(READERS)) {
   serve(library, `library.store_${type}`, (db, call) => store(db, call, read), parse);
 }
 serve(library, "library.store_result", storeResult);
+serve(
+  library,
+  "library.generated",
+  async (db, call) => {
+    const { pend, line, at } = call.payload;
+    await write(db, call, line.id + at.getTime());
+    return pend === call.operation ? PENDING : undefined;
+  },
+  ({ pend }: any) => ({
+    pend,
+    line: { id: Math.floor(Math.random() * 2 ** 40) },
+    at: new Date(Math.floor(Date.now() / 1000) * 1000),
+  }),
+);
 serve(library, "library.read", read);
 serve(library, "library.initiate", initiate);
 serve(library, "library.place", place);

@@ -9,7 +9,6 @@ import contextlib
 import itertools
 import json
 import logging
-import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, make_dataclass
@@ -202,16 +201,10 @@ async def test_payloads_page_fragment_returns_typed_result(rows: SqlAlchemyFence
     assert names["held"] == Held("sku-1", 2)
 
 
-@pytest.mark.parametrize(
-    ("version", "expected"), [("wrong", [(1, "held"), (2, "held")]), ("right", [(1, "sold")])]
-)
-async def test_payloads_page_confirm_and_cancel_find_only_an_id_that_the_try_has_returned(
-    engine: Engine, rows: SqlAlchemyFence, version: str, expected: list[tuple[int, str]]
+async def test_payloads_page_confirm_and_cancel_find_the_id_that_was_generated_for_the_try(
+    engine: Engine, rows: SqlAlchemyFence
 ) -> None:
-    wrong, right = fragments("docs/how-to/payloads.md", "Generated ids and default values")
-    if version == "wrong":
-        handlers = right[right.index("@theatre") :]
-        wrong += re.sub(r"uuid4\(\)|call\.try_result\(UUID\)", "call.request.id", handlers)
+    (fragment,) = fragments("docs/how-to/payloads.md", "Generated ids and default values")
     columns = sa.Column("id", sa.Uuid), sa.Column("seat", sa.Integer), sa.Column("state", sa.Text)
     holds = sa.Table("holds", sa.MetaData(), *columns)
     holds.create(engine)
@@ -219,7 +212,7 @@ async def test_payloads_page_confirm_and_cancel_find_only_an_id_that_the_try_has
     ids = (UUID(int=number) for number in itertools.count())
     names = {**NAMES, "dataclass": dataclass, "field": field, "UUID": UUID, "uuid4": ids.__next__}
     names |= {"insert": sa.insert, "update": sa.update, "delete": sa.delete}
-    await run(wrong if version == "wrong" else right, names | {"theatre": theatre, "holds": holds})
+    await run(fragment, names | {"theatre": theatre, "holds": holds})
 
     async with Environment([theatre]) as env:
         await env.execute("order", [trypact.tcc("theatre.hold", {"seat": 1})])
@@ -229,7 +222,7 @@ async def test_payloads_page_confirm_and_cancel_find_only_an_id_that_the_try_has
                 raise LookupError
         await env.run_until_idle()
 
-    assert execute(str(engine.url), "SELECT seat, state FROM holds ORDER BY seat") == expected
+    assert execute(str(engine.url), "SELECT seat, state FROM holds ORDER BY seat") == [(1, "sold")]
 
 
 async def test_payload_page_fragments_accept_and_reject_unknown_fields(

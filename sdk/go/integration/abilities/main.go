@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"math/rand"
 	"net"
 	"net/http"
 	"net/url"
@@ -218,6 +219,26 @@ func withFee(tx *sql.Tx, call trypact.Call[added]) (any, error) {
 	return nil, write(tx, call.Key, call.Payload.Cents+call.Payload.Tip+fee)
 }
 
+type generated struct {
+	Pend   string
+	ID     int64
+	Second int64
+}
+
+func (g *generated) UnmarshalJSON(data []byte) error {
+	type plain generated
+	*g = generated{ID: rand.Int63n(1 << 40), Second: time.Now().Unix()}
+	return json.Unmarshal(data, (*plain)(g))
+}
+
+func withGenerated(tx *sql.Tx, call trypact.Call[generated]) (any, error) {
+	err := write(tx, call.Key, call.Payload.ID+call.Payload.Second)
+	if err == nil && call.Payload.Pend == string(call.Operation) {
+		return nil, trypact.ErrPending
+	}
+	return nil, err
+}
+
 type renamed struct{ Amount int64 }
 
 func withAmount(tx *sql.Tx, call trypact.Call[renamed]) (any, error) {
@@ -287,6 +308,7 @@ func newLibrary(secret string) *trypact.Participant[*sql.Tx] {
 	serve(library, "library.store_instant", store[time.Time])
 	serve(library, "library.store_local", store[string])
 	serve(library, "library.store_result", storeResult)
+	serve(library, "library.generated", withGenerated)
 	serve(library, "library.read", read)
 	serve(library, "library.initiate", initiate)
 	serve(library, "library.place", place)

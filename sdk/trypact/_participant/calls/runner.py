@@ -28,6 +28,7 @@ from trypact._participant.handlers.bound import BoundHandler, Invoke, Job
 from trypact._participant.handlers.running import RunningHandlers
 from trypact._replays import handling
 from trypact.errors import Refuse
+from trypact.fence._external import ExternalFence
 from trypact.fence._fence import Fence
 from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult, Claim, HandlerResult
 from trypact.fence._store import ClaimHandler, Work
@@ -138,7 +139,11 @@ class Runner:
             return [self._choose_database(first)]
         age_max_s = 0 if first.is_replay else ID_AGE_MAX_S
         fence = self.databases.identified(first.database, first.fence_id, age_max_s)
-        calls = list(map(BoundHandler.with_no_cancel, handlers, calls))
+        may_run_again = isinstance(fence, ExternalFence)
+        calls = [
+            handler.with_generated(handler.with_no_cancel(call), may_run_again=may_run_again)
+            for handler, call in zip(handlers, calls, strict=True)
+        ]
         if is_batch and handlers[0].function is None:
             return self._pass_statements_to_fence(handlers, calls, cast("SqlFence[Any]", fence))
         # A batch of one runs as a single call. If it failed as a batch, it would be retried

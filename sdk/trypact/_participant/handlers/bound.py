@@ -1,7 +1,9 @@
 """Decodes the calls of a service's handler, and encodes its results for the fence."""
 
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from trypact._call import (
@@ -16,6 +18,7 @@ from trypact._database.running_handler import running_transaction
 from trypact._enums import Kind, Operation
 from trypact._participant.handlers.marks import is_batch_handler
 from trypact._participant.sql.problems import UnfitTable
+from trypact._protocol.limits import GENERATED_BYTES_MAX
 from trypact._protocol.results import result_difference
 from trypact._replays import forbid_replay
 from trypact.errors import (
@@ -29,6 +32,12 @@ from trypact.errors import (
 from trypact.fence._external import Effect
 from trypact.fence._rules import WITH_RESULT, Claim, HandlerResult, Rerun
 from trypact.payload import decode
+from trypact.payload._generated import (
+    generated_values,
+    may_generate,
+    with_generated,
+    without_generated,
+)
 
 if TYPE_CHECKING:
     from trypact._database.adapters.guard import SqlConnection
@@ -96,9 +105,53 @@ class BoundHandler:
         """
         return call._replace(no_cancel=True) if self._no_cancel else call
 
+    def with_generated(self, call: IncomingCall, *, may_run_again: bool) -> IncomingCall:
+        """Attach the values that the request's class generates, if a later call will need them.
+
+        With `may_run_again`, the handler runs again for a pending operation.
+        """
+        has_later_call = may_run_again or (call.operation is Operation.TRY and not call.no_cancel)
+        if not (self._may_generate and has_later_call and call.operation in WITH_RESULT):
+            return call
+        # An error is ignored here, where it would fail a whole batch. The same error occurs again
+        # after the claim, and then affects only this call.
+        with suppress(Exception):
+            decoded = self.argument(call)
+            generated = self.generated_in(decoded, call.payload)
+            return call._replace(generated=generated, decoded=iter([decoded]))
+        return call
+
+    @cached_property
+    def _may_generate(self) -> bool:
+        return may_generate(self._request)
+
+    def generated_in(self, call: Call[object], payload: bytes) -> str:
+        """Return the generated values of a decoded call that its operations may read."""
+        if not self._may_generate:
+            return ""
+        again = partial(decode, payload, self._request, strict=self._strict, places=False)
+        generated = generated_values(call.request, self._request, payload, again)
+        if generated and self.sql and self.sql.records_effect:
+            # A counter of 0.8.0 postpones a branch whose row has them, so they are kept only if the
+            # counter reads them.
+            with suppress(Exception):
+                blank = replace(call, request=without_generated(call.request, generated))
+                if self.sql.effect(blank) == self.sql.effect(call):
+                    return ""
+        return generated
+
     def decode(self, claim: Claim, handle: Any) -> Call[object]:
         """Return the handler's argument. Raises Refuse for an invalid payload or table."""
-        call = claim.call.decoded or self.argument(claim.call, claim.try_result)
+        generated = claim.generated
+        if len(generated) > GENERATED_BYTES_MAX:
+            raise Refuse(
+                f"invalid payload: the values that its class generates must be at most "
+                f"{GENERATED_BYTES_MAX} bytes, got {len(generated)}; send them in the payload",
+                failed=True,
+            )
+        call = next(claim.call.decoded, None)
+        if call is None or generated != claim.call.generated:
+            call = self.argument(claim.call, claim.try_result, generated)
         if self.sql and call.operation in WITH_RESULT:
             try:
                 self.sql.check_request(call, self._connection(handle))
@@ -114,7 +167,9 @@ class BoundHandler:
         """
         return cast("SqlConnection", running_transaction() if self.function else handle)
 
-    def argument(self, call: IncomingCall, try_result: bytes = b"") -> Call[object]:
+    def argument(
+        self, call: IncomingCall, try_result: bytes = b"", generated: str = ""
+    ) -> Call[object]:
         """Return the handler's argument, without comparing it with the columns of statements."""
         # Decimal places are checked only in a new payload. A Confirm or Cancel must finish whatever
         # its Try has accepted, even if a deployment has changed the `Places` since.
@@ -123,6 +178,8 @@ class BoundHandler:
             request = decode(
                 call.payload, self._request, strict=self._strict, places=is_new_payload
             )
+            if generated:
+                request = with_generated(request, generated)
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
             raise Refuse(f"invalid payload: {error}", failed=True) from error

@@ -13,7 +13,7 @@ from trypact._participant.handlers.bound import BoundHandler, Job
 from trypact._participant.handlers.running import RunningHandlers
 from trypact._participant.sql.problems import UnfitTable
 from trypact.errors import HandlerAnswer
-from trypact.fence._rules import CallResult
+from trypact.fence._rules import WITH_RESULT, CallResult
 
 if TYPE_CHECKING:
     from trypact._database.adapters.guard import SqlTransaction
@@ -41,8 +41,8 @@ def with_effect(handler: BoundHandler, call: IncomingCall) -> IncomingCall:
         # An error is ignored here, where it would fail the whole batch. The same error occurs again
         # after the claim, and then affects only this call.
         with suppress(Exception):
-            decoded = handler.argument(call)
-            return call._replace(effect=handler.sql.effect(decoded), decoded=decoded)
+            decoded = next(call.decoded, None) or handler.argument(call, generated=call.generated)
+            return call._replace(effect=handler.sql.effect(decoded), decoded=iter([decoded]))
     return call
 
 
@@ -62,7 +62,12 @@ def run_in_one_round_trip(
     sql = handler.sql
     if not (sql and fence.fits_one_round_trip and sql.is_one_statement(incoming.operation)):
         return None
-    call = handler.argument(incoming)
+    call = next(incoming.decoded, None) or handler.argument(incoming)
+    # Generated values need the fence's row before the statement runs.
+    if incoming.generated or (
+        incoming.operation not in WITH_RESULT and handler.generated_in(call, incoming.payload)
+    ):
+        return None
     if (statement := sql.lone(call, fence)) is None:
         return None
     with running.context([call], incoming.timeout_ms):

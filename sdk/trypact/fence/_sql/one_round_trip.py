@@ -40,6 +40,7 @@ _UPDATE = (
     f" AND branch_id = {{branch_id}} AND action = {{action}} AND kind = {{kind}}"
     f" AND status = '{Status.TRIED}' AND {{effect}} IN ('', reason) AND {{is_answered}}"
     f" AND NOT starts_with(reason, '{rules.SKIPPED_PREFIX}')"
+    f" AND strpos(reason, chr({ord(rules.GENERATED_SEPARATOR)})) = 0"
 )
 # Returns the number of rows that the user's statement has changed. The function in FROM sets the
 # lock timeout; it runs first, so the timeout applies to both parts. If the shortcut does not apply,

@@ -5,9 +5,10 @@ import ipaddress
 import json
 import logging
 import os
+import secrets
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ from typing import Any
 import sqlalchemy as sa
 import trypact
 from trypact import Call
+from trypact._clock import now_us
 from trypact.fence import SqlAlchemyFence
 from werkzeug import Request, Response
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
@@ -39,6 +41,13 @@ class Added:
     cents: int
     tip: int = 0
     fee: int = 1
+
+
+@dataclass
+class Generated:
+    pend: str
+    id: int = field(default_factory=lambda: secrets.randbits(40))
+    second: int = field(default_factory=lambda: now_us() // 1_000_000)
 
 
 @dataclass
@@ -118,6 +127,11 @@ def read(call: Call[list[str]], connection: sa.Connection) -> None:
         insert(connection, "received", call.xid, str(call.operation), step, *values)
 
 
+def generated(call: Call[Generated], connection: sa.Connection) -> object:
+    write(call, connection, call.request.id + call.request.second)
+    return trypact.PENDING if call.request.pend == call.operation else None
+
+
 def added(call: Call[Added], connection: sa.Connection) -> None:
     write(call, connection, call.request.cents + call.request.tip + call.request.fee)
 
@@ -183,7 +197,7 @@ if __name__ == "__main__":
     client = trypact.SyncClient(coordinator)
     fence = SqlAlchemyFence(engine_of(os.environ["DATABASE_URL"]))
     library = trypact.Participant("library", fence=fence)
-    handlers: dict[str, Callable[..., object]] = {"read": read}
+    handlers: dict[str, Callable[..., object]] = {"read": read, "generated": generated}
     handlers |= dict.fromkeys(("work", "hurried", "locking", "added", "renamed", "result"), work)
     if release == "2":
         handlers |= {"added": added, "renamed": renamed, "result": renamed_result}

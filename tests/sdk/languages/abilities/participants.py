@@ -11,6 +11,8 @@ Each service has the same handlers for all kinds of these actions:
 * `library.added`, `library.renamed` and `library.result` do the same in release 1. In release 2,
   the first adds `tip` (default 0) and `fee` (default 1) to `cents`. The others read `amount`
   instead of `cents`, from the payload and from the Try's result.
+* `library.generated` inserts the sum of a random id and the current second, which its payload's
+  type generates. It is pending in the operation `pend`.
 * `library.store_TYPE` is described in ../values.py. A library first sends the payload through its
   client to `python.echo`.
 * `library.read` inserts the results of the steps that its payload lists into `received`. A message
@@ -64,7 +66,17 @@ _TABLES = (
     "CREATE TABLE counter (id INT PRIMARY KEY, n INT)",
     "INSERT INTO counter VALUES (1, 0), (2, 0)",
 )
-_VERBS = ("work", "hurried", "locking", "added", "renamed", "result", "read", "initiate")
+_VERBS = (
+    "work",
+    "hurried",
+    "locking",
+    "added",
+    "renamed",
+    "result",
+    "generated",
+    "read",
+    "initiate",
+)
 _SETTINGS = """
 [participants.library]
 url = "{url}/library"

@@ -8,6 +8,7 @@ import json
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -49,7 +50,7 @@ from tests.support.repository import ROOT
 from tests.support.routines import skip_body
 from tests.support.servers.process import free_port
 from tests.support.servers.proxy import Cut
-from tests.support.waiting import SECONDS_MAX, until
+from tests.support.waiting import SECONDS_MAX, last_for, until
 
 pytestmark = [pytest.mark.shares_processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
@@ -302,6 +303,42 @@ async def test_pending_operation_is_completed_once(
 
 
 # ---------------------------------------------------------------- payloads and results
+
+
+@ability("all calls of a branch get the same generated values", on_mysql=True)
+async def test_confirm_and_cancel_get_the_values_that_were_generated_for_the_try(library, client):
+    async def order(pend, *completions):
+        """Return the effects of a branch, whose pending operation gets these completions."""
+        branch = tcc("library.generated", {"pend": pend}, id="work")
+        running = asyncio.create_task(run(client, branch, xid=(xid := new_xid())))
+        for count, query in enumerate(completions, 1):
+            await until(lambda n=count: sum(pend in one for one in library.effects(xid)) == n)
+            await last_for(1 if pend == "try" else 0)
+            complete = partial(library.control, "complete", xid=xid, operation=pend, **query)
+            assert await asyncio.to_thread(complete) is None
+        if pend == "try" and completions[0]:
+            with pytest.raises(trypact.TransactionCancelled, match=r"NO.\{\}$"):
+                await running
+        else:
+            await running
+        return library.effects(xid)
+
+    async def cancelled():
+        return library.effects(await cancel(client, "library.generated", {"pend": ""}, kind="saga"))
+
+    declined = {"refuse": "NO\x1f{}"}
+    branches = await asyncio.gather(
+        order(""),
+        cancelled(),
+        order("try", {}),
+        order("try", declined),
+        order("confirm", declined, {}),
+    )
+
+    assert list(map(len, branches)) == [2, 2, 2, 2, 3]
+    values = [{effect.split()[1] for effect in effects} for effects in branches]
+    assert list(map(len, values)) == [1] * 5
+    assert len(set.union(*values)) == 5
 
 
 @ability("values arrive exactly or are refused", on_mysql=True)

@@ -53,6 +53,16 @@ public final class Abilities {
     public long fee = 1;
   }
 
+  public static class Generated {
+    public String pend = "";
+    public UUID id = UUID.randomUUID();
+    public Long second = Instant.now().getEpochSecond();
+
+    public long getNanos() {
+      return System.nanoTime();
+    }
+  }
+
   public static class Renamed {
     public long amount;
   }
@@ -288,6 +298,15 @@ public final class Abilities {
     serveStore(library, "instant", InstantField.class);
     serveStore(library, "local", LocalField.class);
     serve(library, "store_result", ResultField.class, Abilities::storeResult);
+    serve(
+        library,
+        "generated",
+        Generated.class,
+        call -> {
+          Generated payload = call.payload();
+          var written = write(call, payload.id.hashCode() + payload.second);
+          return payload.pend.equalsIgnoreCase(call.operation().name()) ? call.pending() : written;
+        });
     serve(library, "read", String[].class, Abilities::read);
     serve(library, "initiate", Booking.class, Abilities::initiate);
     serve(library, "place", Order.class, Abilities::place);

@@ -251,7 +251,11 @@ final class BatchRun<P> {
         continue;
       }
       try {
-        calls.add(new Call<>(request, request.payload(payloads, route.type()), lent, payloads));
+        var generated = new GeneratedValues<>(request, payloads, route.type());
+        // Only a call that runs alone keeps its generated values.
+        if (generated.isEmpty()) {
+          calls.add(new Call<>(request, generated.payload(), lent, payloads));
+        }
       } catch (Refuse invalidPayload) {
         // The single call stores this refusal.
       }

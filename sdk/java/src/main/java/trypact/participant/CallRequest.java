@@ -83,6 +83,15 @@ final class CallRequest {
         : new Refuse(reason, true);
   }
 
+  /** Returns a new tree of the payload, which is missing if it exceeds a limit of Jackson. */
+  JsonNode payloadAsJson() {
+    try {
+      return Json.MAPPER.readTree(body).path("payload");
+    } catch (IOException tooLarge) {
+      return Json.MAPPER.missingNode();
+    }
+  }
+
   JsonNode field(String name) {
     return fields.path(name);
   }

@@ -574,7 +574,7 @@ public final class Participant {
         return answer;
       }
       hasEntered = true;
-      P payload = request.payload(client.payloads(), route.type());
+      P payload = new GeneratedValues<>(request, client.payloads(), route.type()).keep(db);
       var loan = new Loan(db);
       var call = new Call<>(request, payload, loan.connection, client.payloads());
       call.callbacks = callbacks;

@@ -1,0 +1,136 @@
+package trypact.participant;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.io.IOException;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.regex.Pattern;
+import java.util.stream.Collectors;
+import trypact.Operation;
+import trypact.internal.Json;
+import trypact.internal.Payloads;
+import trypact.internal.jdbc.Routines;
+
+/**
+ * The values that a payload's class generates in a field initializer or a constructor.
+ *
+ * <p>Each operation decodes its payload again, so a Cancel would get another id or time than its
+ * Try. The fence therefore keeps the Try's values. A value is generated if the payload lacks it,
+ * and it differs in a second decoding or looks like a time. Two decodings can read the same second
+ * or day from a clock.
+ */
+final class GeneratedValues<P> {
+  // A date, a time of day, or the seconds or milliseconds since 1970. A mapper can also write a
+  // date as an array.
+  private static final Pattern TIME =
+      Pattern.compile(
+          "(?<!\\d)(20[2-9]\\d(-?[01]\\d-?[0-3]\\d|,\\d\\d?,\\d)|\\d\\d:\\d\\d:\\d\\d"
+              + "|(1[7-9]|2[01])\\d{8}(\\d{3})?(?!\\d))");
+
+  /** A property of the decoded payload that an object in the JSON lacks. */
+  private record Added(ObjectNode object, String name, String path, JsonNode value) {}
+
+  private final CallRequest request;
+  private final Payloads payloads;
+  private final Class<P> type;
+  private final P payload;
+  // The payload's JSON, to which `keep` adds the values of the Try.
+  private final JsonNode sent;
+  private final Map<String, Added> generated;
+
+  /** Decodes a call's payload, as {@link CallRequest#payload} does. */
+  GeneratedValues(CallRequest request, Payloads payloads, Class<P> type) throws IOException {
+    this.request = request;
+    this.payloads = payloads;
+    this.type = type;
+    payload = request.payload(payloads, type);
+    boolean isOnlyCall = request.is(Operation.DELIVER) || request.hasNoCancel();
+    sent = isOnlyCall ? Json.MAPPER.missingNode() : request.payloadAsJson();
+    generated = addedBy(payload);
+    if (!generated.isEmpty()) {
+      Map<String, Added> again = addedBy(request.payload(payloads, type));
+      generated.values().removeIf(added -> isConstant(added, again.get(added.path)));
+    }
+  }
+
+  boolean isEmpty() {
+    return generated.isEmpty();
+  }
+
+  /** Returns the payload with the values that this call has generated. */
+  P payload() {
+    return payload;
+  }
+
+  /** Stores the values of a Try, and returns the payload with the values of the branch's Try. */
+  P keep(Connection db) throws IOException, SQLException {
+    if (isEmpty()) {
+      return payload;
+    }
+    ObjectNode own = Json.MAPPER.createObjectNode();
+    generated.forEach((path, added) -> own.set(path, added.value));
+    String stored = Routines.call(db, "generated", request.forRoutines(), own.toString());
+    return stored == null ? payload : restored(Json.MAPPER.readTree(stored));
+  }
+
+  private P restored(JsonNode ofTry) throws IOException {
+    P restored = payload;
+    var byName =
+        generated.values().stream()
+            .filter(added -> ofTry.has(added.path))
+            .collect(Collectors.groupingBy(Added::name));
+    for (List<Added> property : byName.values()) {
+      property.forEach(added -> added.object.set(added.name, ofTry.get(added.path)));
+      try {
+        restored = payloads.read(sent.toString(), type);
+      } catch (Payloads.Mismatch onlyGetter) {
+        property.forEach(added -> added.object.remove(added.name));
+      }
+    }
+    return restored;
+  }
+
+  private static boolean isConstant(Added first, Added second) {
+    return second != null
+        && first.value.equals(second.value)
+        && !TIME.matcher(first.value.toString()).find();
+  }
+
+  private Map<String, Added> addedBy(P decoded) {
+    var added = new HashMap<String, Added>();
+    if (sent.isContainerNode()) {
+      try {
+        collect(sent, Json.MAPPER.readTree(payloads.write(decoded)), "", added);
+      } catch (IOException | RuntimeException unwritable) {
+        // The class can only be decoded, so it shows no values.
+      }
+    }
+    return added;
+  }
+
+  private static void collect(JsonNode sent, JsonNode read, String path, Map<String, Added> added) {
+    if (sent instanceof ObjectNode object) {
+      for (var property : read.properties()) {
+        String name = property.getKey();
+        JsonNode value = property.getValue();
+        if (!isEmpty(object.path(name))) {
+          collect(object.get(name), value, path + "/" + name, added);
+        } else if (!isEmpty(value)) {
+          added.put(path + "/" + name, new Added(object, name, path + "/" + name, value));
+        }
+      }
+    } else if (sent.isArray()) {
+      for (int i = 0; i < sent.size(); i++) {
+        collect(sent.get(i), read.path(i), path + "/" + i, added);
+      }
+    }
+  }
+
+  private static boolean isEmpty(JsonNode value) {
+    return value.isMissingNode() || value.isNull() || "".equals(value.textValue());
+  }
+}

@@ -1,0 +1,104 @@
+// Each operation parses its payload again, so a `parse` that generates an id or a time would give a
+// Cancel another value than its Try. The fence therefore keeps the Try's generated values.
+
+import { types } from "node:util";
+
+import { ExactDecimal } from "./json.js";
+
+// A date, a time of day, or the seconds or milliseconds since 1970.
+const TIME = /(?<!\d)(20[2-9]\d-?[01]\d-?[0-3]\d|\d\d:\d\d:\d\d|(1[7-9]|2[01])\d{8}(\d{3})?(?!\d))/;
+
+/** The texts of simple values by their paths, such as "/lines/0/id". */
+type Texts = Map<string, string>;
+
+/**
+ * Finds the generated values of one payload. Create it before `parse` runs, which may change the
+ * payload in place.
+ *
+ * A value is generated if the payload lacks it, and it differs in a second run of `parse` or looks
+ * like a time. Two runs can read the same second or day from a clock.
+ */
+export class GeneratedValues {
+  readonly #sent: Texts;
+
+  constructor(payload: unknown) {
+    this.#sent = textsOf(payload);
+  }
+
+  /** Returns the generated values of a parsed payload as JSON, or undefined if it has none. */
+  async find(parsed: unknown, parseAgain: () => Promise<unknown>): Promise<string | undefined> {
+    const changed = [...textsOf(parsed)].filter(([path, text]) => this.#sent.get(path) !== text);
+    if (!changed.length) return undefined;
+    // `parse` may rename or move a field, and convert a time.
+    const given = [...this.#sent].filter(([, text]) => text);
+    const names = new Set(given.map(([path]) => nameOf(path)));
+    const texts = new Set(this.#sent.values());
+    const isClock = (path: string, text: string) => TIME.test(text) && !names.has(nameOf(path));
+    const added = changed.filter(([path, text]) => !texts.has(text) || isClock(path, text));
+    if (!added.length) return undefined;
+    const again = textsOf(await parseAgain());
+    const generated = added.filter(
+      ([path, text]) => text !== again.get(path) || isClock(path, text),
+    );
+    return generated.length ? JSON.stringify(Object.fromEntries(generated)) : undefined;
+  }
+}
+
+/** Returns a path without the differences between naming styles. */
+function nameOf(path: string): string {
+  return path.replace(/[_-]/g, "").toLowerCase();
+}
+
+/** Returns a parsed payload with stored values, which get the types of the values they replace. */
+export function withGenerated(payload: unknown, stored: string): unknown {
+  const texts: Record<string, string> = JSON.parse(stored);
+  return mapValues(payload, (value, path) => {
+    const text = texts[path];
+    if (text === undefined || text === textOf(value)) return value;
+    if (types.isDate(value)) return new Date(text);
+    if (value instanceof ExactDecimal) return new ExactDecimal(text);
+    if (typeof value === "bigint") return BigInt(text);
+    if (typeof value === "boolean") return text === "true";
+    return typeof value === "number" ? Number(text) : text;
+  });
+}
+
+function textsOf(payload: unknown): Texts {
+  const texts: Texts = new Map();
+  mapValues(payload, (value, path) => {
+    texts.set(path, textOf(value));
+    return value;
+  });
+  return texts;
+}
+
+function textOf(value: unknown): string {
+  return `${types.isDate(value) ? value.toJSON() : value}`;
+}
+
+/** Replaces each simple value. An object that contains a replaced value is copied, as it may be shared. */
+function mapValues(
+  value: unknown,
+  replace: (value: unknown, path: string) => unknown,
+  path = "",
+  outer: unknown[] = [],
+): unknown {
+  const isSimple = ["string", "number", "bigint", "boolean"].includes(typeof value);
+  if (isSimple || types.isDate(value) || value instanceof ExactDecimal) return replace(value, path);
+  if (typeof value !== "object" || !value || ArrayBuffer.isView(value) || outer.includes(value))
+    return value;
+  const inside = [...outer, value];
+  const changed = Object.entries(value).flatMap(([key, item]) => {
+    const mapped = mapValues(item, replace, `${path}/${key}`, inside);
+    return Object.is(mapped, item) ? [] : [[key, mapped] as const];
+  });
+  if (!changed.length) return value;
+  const changes = Object.fromEntries(changed);
+  if (Array.isArray(value)) return Object.assign([...value], changes);
+  // A copy of a class's instance would lack its private fields.
+  const prototype = Object.getPrototypeOf(value);
+  const isInstance = prototype && Object.getPrototypeOf(prototype);
+  return isInstance && !Object.isFrozen(value)
+    ? Object.assign(value, changes)
+    : Object.setPrototypeOf({ ...value, ...changes }, prototype);
+}
