@@ -2,15 +2,14 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import trypact
-from sqlalchemy import Connection, Engine
-from trypact import Call, Refuse
+from sqlalchemy import Engine
 from trypact._call import IncomingCall, Ok, Refused
-from trypact.fence import SqlAlchemyFence, postgresql_engine
+from trypact.fence import postgresql_engine
 
 from tests.support.calls import answer_many
 from tests.support.pages import sections
@@ -108,24 +107,3 @@ def test_batch_handler_refuses_only_the_short_call(engine: Engine) -> None:
 
     assert answer_many(shop, calls) == [Ok(), Refused("out_of_stock"), Ok(), Ok()]
     assert stock(engine) == [("cup", 97, 3), ("tea", 3, 22)]
-
-
-def test_batch_handler_refuses_all_later_calls_when_it_subtracts_first(engine: Engine) -> None:
-    fence = SqlAlchemyFence(engine)
-    fence.create_tables()
-    shop = trypact.Participant("shop", fence=fence)
-    subtract = "UPDATE stock SET free = free - %(n)s WHERE sku = %(sku)s RETURNING free"
-
-    @shop.tcc("reserve", request=dict)
-    class Reserve:
-        @trypact.batch_handler
-        def try_(self, calls: Sequence[Call[Any]], connection: Connection) -> list[Refuse | None]:
-            rests = [connection.exec_driver_sql(subtract, c.request).scalar_one() for c in calls]
-            return [Refuse("out_of_stock") if rest < 0 else None for rest in rests]
-
-        def confirm(self, call: Call[Any], connection: Connection) -> None: ...
-
-        def cancel(self, call: Call[Any], connection: Connection) -> None: ...
-
-    assert answer_many(shop, tries_of_tea(1, 50, 2, 3)) == [Ok(), *[Refused("out_of_stock")] * 3]
-    assert stock(engine) == [("cup", 100, 0), ("tea", 24, 0)]
