@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec.structs import replace
 from trypact._protocol.durations import parse_ms, write_ms
+from trypact._protocol.masking import DEFAULT_KEYS, parse_keys
 from trypact._protocol.urls import has_secret, hide_secrets, url_problem
 
 from trypact_coordinator.core.errors import BadSetting
@@ -178,9 +179,9 @@ class Settings:
     )
     redact_keys: str = _setting(
         _text,
-        "password,token,secret,card,iban,cvv",
+        DEFAULT_KEYS,
         "Comma-separated substrings, or off. JSON fields whose names contain one of them are "
-        "masked when payloads and results are shown.",
+        "masked in payloads, results, reasons and errors, and other formats are hidden.",
     )
     alert_url: str = _setting(
         _url,
@@ -359,14 +360,12 @@ class Settings:
     @property
     def secret_keys(self) -> tuple[str, ...]:
         """The texts of `redact_keys`, in lower case."""
-        if self.redact_keys == OFF:
-            return ()
-        return tuple(filter(None, (key.strip().lower() for key in self.redact_keys.split(","))))
+        return parse_keys(self.redact_keys)
 
     @property
     def policy(self) -> Policy:
         """The settings of the core."""
-        return Policy(**self._values_of(Policy))
+        return Policy(**self._values_of(Policy), secret_keys=self.secret_keys)
 
     @property
     def runtime(self) -> RuntimeSettings:

@@ -105,7 +105,8 @@ func (p *Participant[Tx]) answerBatch(request context.Context, calls []incomingC
 	}
 	if now := time.Now().Unix(); err != errNoneClaimed && handler.failedAt.Swap(now) != now {
 		p.Logger.Warn("trypact: a batch has failed, so its calls run alone", "action", first.Action,
-			"operation", first.Operation, "database", first.Database, "calls", len(calls), "error", err)
+			"operation", first.Operation, "database", first.Database, "calls", len(calls),
+			"error", secretsOf(calls).masked(err))
 	}
 	return nil
 }

@@ -8,16 +8,16 @@ import (
 // callbacks holds the functions of [Call.AfterTransaction] for one run of a handler.
 type callbacks struct {
 	mutex    sync.Mutex
-	waiting  []func()
+	waiting  []func() error
 	hasEnded bool
 }
 
 // add keeps a function, and returns false if the transaction has already ended.
-func (c *callbacks) add(callback func()) bool {
+func (c *callbacks) add(callback func(), secrets *secrets) bool {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
 	if !c.hasEnded {
-		c.waiting = append(c.waiting, callback)
+		c.waiting = append(c.waiting, func() error { return secrets.masked(recovered(callback)) })
 	}
 	return !c.hasEnded
 }
@@ -33,7 +33,7 @@ func (c *callbacks) run(logger *slog.Logger) {
 	c.hasEnded = true
 	c.mutex.Unlock()
 	for i := len(waiting) - 1; i >= 0; i-- {
-		if err := recovered(waiting[i]); err != nil {
+		if err := waiting[i](); err != nil {
 			logger.Error("trypact: a function of AfterTransaction has failed", "error", err)
 		}
 	}

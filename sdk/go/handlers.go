@@ -33,6 +33,7 @@ type Call[P any] struct {
 	exchangeGenerated func(own string) (string, error)
 	sharedResults     []sharedResult
 	callbacks         *callbacks
+	secrets           *secrets
 }
 
 // AfterTransaction calls a function after the handler's local transaction commits or rolls back.
@@ -40,7 +41,7 @@ type Call[P any] struct {
 // handler's return. The functions run before the call is answered or the handler runs again, the
 // last one first. A panic is only logged. Without an open transaction, the function runs at once.
 func (c Call[P]) AfterTransaction(callback func()) {
-	if c.callbacks == nil || !c.callbacks.add(callback) {
+	if c.callbacks == nil || !c.callbacks.add(callback, c.secrets) {
 		callback()
 	}
 }
@@ -76,6 +77,7 @@ func (c Call[P]) TryResult(into any) error {
 	if err != nil {
 		return err
 	}
+	c.secrets.documents = append(c.secrets.documents, []byte(result))
 	if err = decode([]byte(result), into); err != nil && result == "null" {
 		return fmt.Errorf("%w of its Try, which was pending or has returned nil", ErrNoResult)
 	}
@@ -153,7 +155,7 @@ func decodeCall[P any](raw Envelope) (Call[P], error) {
 	var payload P
 	if err := decode(raw.Payload, &payload); err != nil {
 		// A retry would have the same payload, so this is a refusal.
-		return Call[P]{}, &Refusal{Reason: "invalid payload: " + err.Error(), Failed: true}
+		return Call[P]{}, &Refusal{Reason: "invalid payload: " + raw.secrets.mask(err.Error()), Failed: true}
 	}
 	if err := keepGenerated(raw, &payload); err != nil {
 		return Call[P]{}, err
@@ -171,6 +173,7 @@ func decodeCall[P any](raw Envelope) (Call[P], error) {
 		tryResult:     raw.tryResult,
 		sharedResults: raw.sharedResults,
 		callbacks:     raw.callbacks,
+		secrets:       raw.secrets,
 	}, nil
 }
 

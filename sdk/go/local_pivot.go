@@ -72,7 +72,7 @@ func (e *execution[Tx]) runOrGiveUp(ctx context.Context) error {
 	for failures := 1; ; failures++ {
 		err := e.run(ctx)
 		if invalid := (invalidPayload{}); errors.As(err, &invalid) {
-			return &Refusal{Reason: invalid.Error(), Failed: true}
+			return &Refusal{Reason: e.call.secrets.mask(invalid.Error()), Failed: true}
 		}
 		if !e.hasRun || !(isHandlerFailure(err) || isRejectedCommit(err)) {
 			return err

@@ -254,6 +254,10 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 		sharedResults != nil && json.Unmarshal(sharedResults, &call.sharedResults) != nil {
 		return call, errNotACall
 	}
+	call.secrets = &secrets{[][]byte{call.Payload}}
+	for _, shared := range call.sharedResults {
+		call.secrets.documents = append(call.secrets.documents, []byte(shared.Result))
+	}
 	call.Key = head.Key
 	call.Action = head.Action
 	call.Kind = head.Kind

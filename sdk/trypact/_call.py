@@ -6,6 +6,7 @@ expires is framed with its expiry, so that a duplicate call returns the same one
 
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
@@ -125,6 +126,15 @@ class Call(Generic[RequestT]):
         # Confirm and Cancel have to finish whatever a Try has accepted, even with other `Places`.
         places = self.operation in (Operation.TRY, Operation.DELIVER)
         return decode(self.shared_results[branch_id], as_type, places=places)
+
+
+def readable_data(call: Call[Any]) -> list[bytes]:
+    """Return the payload and the results that the handler of a call can read."""
+    data = [call.encoded_try_result, *call.shared_results.values()]
+    # The handler may have put any object into its request.
+    with suppress(Exception):
+        data.append(encode(call.request))
+    return data
 
 
 class IncomingCall(NamedTuple):

@@ -4,6 +4,7 @@ import zlib
 from collections.abc import Mapping, Set
 
 import msgspec
+from trypact._protocol.masking import DEFAULT_KEYS, parse_keys
 
 MILLISECOND = 1_000
 SECOND = 1_000_000
@@ -40,7 +41,7 @@ NO_CLOCK_STEP = ClockStep(-1, -1)
 
 
 class Policy(msgspec.Struct, frozen=True):
-    """The durations and budgets of a coordinator."""
+    """The durations, budgets and secret fields of a coordinator."""
 
     # The timeout of one call. Cancel waits that long after a Try of unknown outcome.
     call_timeout_ms: int = 5_000
@@ -50,6 +51,8 @@ class Policy(msgspec.Struct, frozen=True):
     # The actions that have lately refused most of their Tries; see `deferral`. The runtime's
     # `RefusalRates` updates this set.
     refusing_actions: Set[str] = frozenset()
+    # A field is secret if its name contains one of these texts; see `masking`.
+    secret_keys: tuple[str, ...] = parse_keys(DEFAULT_KEYS)
     # The transaction timeout if the initiator sets none.
     default_timeout_ms: int = 60_000
     backoff_base_ms: int = 100

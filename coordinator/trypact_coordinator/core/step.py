@@ -49,6 +49,7 @@ from trypact_coordinator.core.events import (
     SkipCommand,
     TimerFired,
 )
+from trypact_coordinator.core.masking import masked_failure
 from trypact_coordinator.core.policy import Policy, deadline
 from trypact_coordinator.core.reconciliation import (
     assume_pivot_refused,
@@ -284,7 +285,8 @@ def _rollback_requested(draft: Draft, event: RollbackRequested) -> None:
         raise AlreadyConfirmed
     _require_cancellable(tx)
     draft.admit(event.deliveries)
-    draft.decide(Decision.CANCEL, Cancellation(CancelCause.ROLLBACK, event.reason, event.actor))
+    reason = masked_failure(draft, event.reason)
+    draft.decide(Decision.CANCEL, Cancellation(CancelCause.ROLLBACK, reason, event.actor))
 
 
 def _cancel_delivery_requested(draft: Draft, event: CancelDeliveryRequested) -> None:

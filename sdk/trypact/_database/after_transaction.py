@@ -5,22 +5,34 @@ The hooks of the libraries do not suffice to release a lock: Django's `on_commit
 """
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from inspect import isawaitable
+from typing import Protocol
 
 from trypact._call import require_finished
+from trypact._masked_errors import masked
 from trypact.errors import ParticipantError
 
 logger = logging.getLogger("trypact.fence")
+
+_FAILED = "an after_transaction callback failed; the call's outcome is unchanged"
+
+
+class _Handled(Protocol):
+    """A call or a message."""
+
+    @property
+    def payload(self) -> bytes: ...
 
 
 @dataclass(slots=True)
 class _Callbacks:
     """The callbacks of one local transaction. A task of its handler may outlive them."""
 
+    handled: Sequence[_Handled]
     waiting: list[Callable[[], object]] = field(default_factory=list)
     has_ended: bool = False
 
@@ -59,9 +71,12 @@ def after_transaction(callback: Callable[[], object]) -> None:
 
 
 @contextmanager
-def running_callbacks(*, is_async: bool) -> Iterator[None]:
-    """Surround a local transaction, and then run the callbacks that its handler has added."""
-    callbacks = _Callbacks()
+def running_callbacks(handled: Sequence[_Handled] = (), *, is_async: bool) -> Iterator[None]:
+    """Surround a local transaction, and then run the callbacks that its handler has added.
+
+    The log of a failed callback lacks the secrets of the calls or messages in `handled`.
+    """
+    callbacks = _Callbacks(handled)
     token = _callbacks.set(callbacks)
     try:
         yield
@@ -69,16 +84,22 @@ def running_callbacks(*, is_async: bool) -> Iterator[None]:
         _callbacks.reset(token)
         callbacks.has_ended = True
         while callbacks.waiting:
-            _invoke_callback(callbacks.waiting.pop(), is_async=is_async)
+            try:
+                _invoke_callback(callbacks.waiting.pop(), is_async=is_async)
+            except Exception as error:
+                logger.error(_FAILED, exc_info=masked(error, [each.payload for each in handled]))
+
+
+def masked_in_transaction(error: BaseException) -> BaseException:
+    """Return an error for the log, without the secrets that the running transaction handles."""
+    callbacks = _callbacks.get()
+    return masked(error, [each.payload for each in callbacks.handled] if callbacks else ())
 
 
 def _invoke_callback(callback: Callable[[], object], *, is_async: bool) -> None:
-    try:
-        result = callback()
-        if is_async and isawaitable(result):
-            from sqlalchemy.util import await_only
+    result = callback()
+    if is_async and isawaitable(result):
+        from sqlalchemy.util import await_only
 
-            result = await_only(result)
-        require_finished(result, "the callback")
-    except Exception:
-        logger.exception("an after_transaction callback failed; the call's outcome is unchanged")
+        result = await_only(result)
+    require_finished(result, "the callback")

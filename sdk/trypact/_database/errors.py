@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum
 
+from trypact._masked_errors import secrets_in
 from trypact.errors import FenceUnavailable
 
 AUTOCOMMIT = (
@@ -220,11 +221,11 @@ def _original(error: Exception) -> BaseException:
 
 
 def driver_message(error: Exception) -> str:
-    """Return the first line of a driver's error, without the statement and its parameters."""
+    """Return the first line of a driver's error, without the statement and the values."""
     if isinstance(error, FenceUnavailable):
         return str(error)
     original = getattr(error, "orig", None) or error
-    text = str(original).strip().splitlines()
+    text = secrets_in((), error).mask(str(original)).strip().splitlines()
     return f"{type(original).__name__}: {text[0] if text else ''}"
 
 

@@ -14,8 +14,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from trypact._call import Call
+from trypact._call import Call, readable_data
 from trypact._enums import Operation
+from trypact._masked_errors import masked, secrets_in
 from trypact._optional_imports import requires_extra
 from trypact.errors import (
     BranchRefused,
@@ -136,10 +137,11 @@ class HandlerSpans:
             except HandlerAnswer as answer:
                 refused = isinstance(answer, Refuse)
                 span.set_attribute("trypact.answer", "refused" if refused else "retry")
-                span.set_attribute("trypact.reason", str(answer))
+                reason = secrets_in(readable_data(call)).mask(str(answer))
+                span.set_attribute("trypact.reason", reason)
                 raise
             except Exception as error:
-                span.record_exception(error)
+                span.record_exception(masked(error))
                 span.set_status(Status(StatusCode.ERROR, type(error).__name__))
                 raise
 
@@ -190,7 +192,7 @@ class ClientSpans:
                 span.set_attribute("trypact.reason", error.reason)
                 raise
             except Exception as error:
-                span.record_exception(error)
+                span.record_exception(masked(error))
                 span.set_status(Status(StatusCode.ERROR, type(error).__name__))
                 raise
 

@@ -155,7 +155,7 @@ class Fence(Generic[HandleT]):
         if len(set(keys)) < len(keys):
             raise ValueError("two calls of one branch cannot share a claim")
         with (
-            running_callbacks(is_async=self.is_async),
+            running_callbacks(calls, is_async=self.is_async),
             self.store.begin(calls, work) as transaction,
         ):
             claims = transaction.claim(calls, self.now())

@@ -28,6 +28,7 @@ from trypact._database.errors import driver_message, is_outage
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
 from trypact._ids import new_xid
+from trypact._masked_errors import masked
 from trypact._protocol.text import shorten
 from trypact._validation import require_number
 from trypact.errors import TrypactError
@@ -377,7 +378,8 @@ class Relay:
                 raise
             reason = "the publisher has awaited something that was cancelled"
         except Exception as error:
-            reason = f"{type(error).__name__}: {error}"
+            shown = masked(error, [message.payload for message in messages])
+            reason = f"{type(error).__name__}: {shown}"
         return [Unknown(reason)] * len(messages)
 
     # ------------------------------------------------------------ the table

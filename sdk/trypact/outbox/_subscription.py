@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from trypact._ids import new_xid
+from trypact._masked_errors import secrets_in
 from trypact._protocol.text import shorten
 from trypact.errors import InvalidRequest, TrypactError
 from trypact.outbox._message import HEADERS, ID_BYTES_MAX, Message, set_unchecked, validate_text
@@ -133,7 +134,8 @@ class Subscription:
         place = f"record of {record.position or record.topic}, headers {list(record.headers)}"
         # A later delivery with a valid id is not recognised as a duplicate of this row.
         advice = "" if found_id else "; either retry it or rewind the consumer, not both"
-        reason = shorten(f"{shorten(str(error), 500)}{advice} ({place})")
+        why = secrets_in([record.body]).mask(str(error))
+        reason = shorten(f"{shorten(why, 500)}{advice} ({place})")
         logger.error("message %s cannot be read: %s", message.id, reason)
         return set_unchecked(message, payload=record.body, reason=reason)
 

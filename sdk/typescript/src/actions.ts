@@ -3,6 +3,7 @@
 import { Refuse } from "./answers.js";
 import type { ArrivedCall, Call, CallRequest, Operation } from "./call.js";
 import { givesUp, refuseAsNoPivot } from "./local-pivot.js";
+import { Secrets } from "./masking.js";
 import { checkDuration, checkOptions, warnOfSpelling } from "./options.js";
 import { type Kind, participantOf } from "./transaction.js";
 
@@ -148,7 +149,8 @@ export async function parsed<T extends ArrivedCall>(
     return { ...call, payload };
   } catch (error) {
     if (error instanceof Refuse) throw error;
-    const reason = `invalid payload: ${(error as Error)?.message ?? error}`;
+    const problem = `${(error as Error)?.message ?? error}`;
+    const reason = `invalid payload: ${new Secrets(request.documents).mask(problem)}`;
     // Another release of a local pivot's service may be able to read the payload.
     if (route.isLocalPivot && !givesUp(request)) throw new TypeError(reason, { cause: error });
     // A retry would have the same payload, so this is a refusal.

@@ -114,6 +114,8 @@ export class CallRequest {
   readonly hasNoCancel: boolean;
   /** Whether the call lacks the fields that trypact_ok reads, unlike trypact_ok_fields. */
   readonly isOrdinary: boolean;
+  /** The JSON that a handler can read, whose secret fields no log may show. */
+  readonly documents: string[];
   readonly #fields: WireFields;
   readonly #body: string;
   #areInputsTaken = false;
@@ -130,6 +132,7 @@ export class CallRequest {
     this.hasNoCancel = fields.no_cancel === true;
     this.isOrdinary = !["replay", "rehearsal", "slow_commit"].some((name) => name in fields);
     const results = new Map(shared_results.map((shared) => [shared.branch_id, shared.result]));
+    this.documents = [body, ...results.values()];
     this.call = {
       xid: fields.xid,
       branchId: fields.branch_id,

@@ -142,8 +142,11 @@ export class Execution<C> {
     const { route } = this;
     const { call, hasNoCancel } = this.request;
     if (route.isLocalPivot && !hasNoCancel) refuseAsNoPivot();
-    const tryResult = async (convert = (result: any) => result) =>
-      convert(parse(`${await session.call("trypact_try_result", this.#call)}`));
+    const tryResult = async (convert = (result: any) => result) => {
+      const result = `${await session.call("trypact_try_result", this.#call)}`;
+      this.request.documents.push(result);
+      return convert(parse(result));
+    };
     const argument = {
       ...call,
       ...this.request.takeInputs(),

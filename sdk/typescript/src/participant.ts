@@ -15,6 +15,7 @@ import { stringify } from "./json.js";
 import type { Database } from "./local-transactions.js";
 import { Locked } from "./lock-waits.js";
 import { type Log, logToConsole } from "./log.js";
+import { masking } from "./masking.js";
 import { checkOptions } from "./options.js";
 import { type Header, Keys } from "./signature.js";
 
@@ -244,20 +245,21 @@ export class Participant<C> {
       this.#log(`trypact: ${failureMessage(request)}`, cause);
       return replyWith(JSON.stringify({ error: "no_handler" }));
     }
+    const log = masking(this.#log, request.documents);
     try {
       if (this.#chooseDatabase && !call.database) {
         return replyWith(stringify(await this.#choose(route, request)));
       }
       const fence = this.#databases.fence(call.database || undefined);
-      return replyWith(await new Execution(fence, route, request, closed, this.#log).answer());
+      return replyWith(await new Execution(fence, route, request, closed, log).answer());
     } catch (error) {
       if (error instanceof RetryLater) return retryAfter(error.delayMs, error.message);
       if (error instanceof Locked) {
         const place = request.isForFence ? `the fence of ${request.participant}` : call.xid;
-        if (error.cause) this.#log(`trypact: a lock wait has failed in ${place}`, error.cause);
+        if (error.cause) log(`trypact: a lock wait has failed in ${place}`, error.cause);
         return retryAfter(1000 * error.delaySeconds(call.attempt), error.message);
       }
-      this.#log(`trypact: ${failureMessage(request)}`, error);
+      log(`trypact: ${failureMessage(request)}`, error);
       const failure = failureOf(error);
       const details = "exception" in failure ? detailsOf(error) : undefined;
       return replyWith(JSON.stringify({ ...failure, exception_details: details }));

@@ -168,7 +168,7 @@ async def test_audit_row_of_a_denied_call_names_its_revoked_token(harness: Harne
 
 
 async def test_results_are_shown_only_with_the_scope_payloads(harness: Harness) -> None:
-    harness.participant.on("b", "Try", ok(b"card 4711"))
+    harness.participant.on("b", "Try", ok(b'{"receipt": 4711}'))
     await harness.execute(branch(), xid="x")
     await create_token(harness, "root", "admin")
 
@@ -182,7 +182,7 @@ async def test_results_are_shown_only_with_the_scope_payloads(harness: Harness) 
         with refused("PERMISSION_DENIED", "NOT_ALLOWED"):
             await result_for(scope)
     assert await result_for("payloads", include_payloads=False) == b""
-    assert await result_for("payloads") == b"card 4711"
+    assert await result_for("payloads") == b'{"receipt": 4711}'
 
 
 async def test_secrets_in_shown_results_are_masked(harness: Harness) -> None:

@@ -12,13 +12,15 @@ from trypact_coordinator.server.admin.redaction import redact, redact_message
         ('{"card": 1, "name": "茶"}'.encode(), '{"card": "***", "name": "茶"}'.encode()),
         (rb'{"card": 1, "name": "\ud800"}', b'{"card": "***", "name": "?"}'),
         (b'{"card":' * 100_000, b"***"),
+        (b"card=4711", b"***"),
+        (b"\xff\x00", b"***"),
     ],
 )
 def test_secret_fields_are_masked(result: bytes, shown: bytes) -> None:
     assert redact(result, ("card",)) == shown
 
 
-@pytest.mark.parametrize("result", [b"", b'{"id":1}', b'"card"', b"card 4711", b"\xff\x00"])
+@pytest.mark.parametrize("result", [b"", b'{"id":1}', b'"card"'])
 def test_result_without_secret_fields_is_unchanged(result: bytes) -> None:
     assert redact(result, ("card",)) == result
 
@@ -35,3 +37,10 @@ def test_message_lacks_the_values_of_secret_fields(message: str, shown: str) -> 
     data = [b'{"user": "ann", "cards": [{"no": 4111, "until": 1.50, "note": ""}]}', b"\xff", b""]
 
     assert redact_message(message, data, ["card"]) == shown
+
+
+def test_other_format_is_shown_only_if_masking_is_off() -> None:
+    form = b"pan=4111000011110001&n=1"
+
+    assert redact_message("cannot charge 4111000011110001", [form], ["card"]) == "cannot charge ***"
+    assert redact(form, ()) == form

@@ -7,6 +7,7 @@ import socket
 from trypact._call import Answer, IncomingCall, Ok, Refused, decode_result
 from trypact._code_places import UNKNOWN_PLACE
 from trypact._database.outage_log import OutageLog
+from trypact._masked_errors import masked, secrets_in
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.calls.databases import DatabaseChosen, OtherFence
 from trypact._participant.calls.runner import Rehearsed
@@ -46,7 +47,7 @@ def to_wire(
 ) -> transaction_pb2.Answer:
     """Return the answer for a call's result, and log its error."""
     if isinstance(result, FenceUnavailable):
-        outage_log.warn(_describe(call), str(result))
+        outage_log.warn(_describe(call), _mask(str(result), call))
     match result:
         case Ok(encoded):
             data, expires_at_us, is_coordinator_time = decode_result(encoded)
@@ -56,7 +57,7 @@ def to_wire(
             return transaction_pb2.Answer(ok=ok)
         case Refused(reason, failed):
             if failed:
-                logger.error("%s failed: %s", _describe(call), reason)
+                logger.error("%s failed: %s", _describe(call), _mask(reason, call))
             refused = transaction_pb2.Answer.Refused(reason=shorten(reason), failed=failed)
             return transaction_pb2.Answer(refused=refused)
         case RetryLater():
@@ -86,6 +87,14 @@ def _describe(call: IncomingCall) -> str:
     return f"{call.action} {call.operation} of {call.xid}"
 
 
+def _data_of(call: IncomingCall) -> list[bytes]:
+    return [call.payload, *call.shared_results.values()]
+
+
+def _mask(text: str, call: IncomingCall) -> str:
+    return secrets_in(_data_of(call)).mask(text)
+
+
 def _error(error: BaseException, call: IncomingCall, actions: Actions) -> transaction_pb2.Answer:
     """Log the error of a call, and return the answer with its cause."""
     subject = f"{call.action} {call.operation}"
@@ -98,7 +107,8 @@ def _error(error: BaseException, call: IncomingCall, actions: Actions) -> transa
         case TryTooLate():
             return error_answer(transaction_pb2.FAILURE_TRY_TOO_LATE, f"{subject}: {error}")
         case FenceUnavailable():
-            return error_answer(transaction_pb2.FAILURE_DATABASE_UNAVAILABLE, f"{subject}: {error}")
+            why = f"{subject}: {_mask(str(error), call)}"
+            return error_answer(transaction_pb2.FAILURE_DATABASE_UNAVAILABLE, why)
         case asyncio.CancelledError():
             stopped = f"{subject}: the participant has stopped"
             return error_answer(transaction_pb2.FAILURE_UNREACHABLE, stopped)
@@ -144,12 +154,15 @@ def _message_of(error: BaseException) -> str:
 def _log_exception(
     error: BaseException, call: IncomingCall, sent: transaction_pb2.HandlerException
 ) -> None:
+    shown = masked(error, _data_of(call))
     if isinstance(error, ParticipantError):
-        logger.error("%s: %s", _describe(call), error)
+        logger.error("%s: %s", _describe(call), shown)
     elif call.attempt <= 1:
-        logger.error("%s failed", _describe(call), exc_info=error)
+        logger.error(
+            "%s failed", _describe(call), exc_info=(type(error), shown, shown.__traceback__)
+        )
     else:
         # The log has the traceback of the first attempt.
         place = sent.file and f" at {sent.file}:{sent.line}"
         again = "%s failed again in attempt %d: %s%s: %s"
-        logger.error(again, _describe(call), call.attempt, sent.type, place, error)
+        logger.error(again, _describe(call), call.attempt, sent.type, place, shown)

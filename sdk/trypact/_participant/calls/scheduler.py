@@ -39,6 +39,7 @@ from typing import NamedTuple, TypeVarTuple
 from trypact._call import Answer, IncomingCall
 from trypact._database.errors import causes, is_lock_timeout
 from trypact._enums import Kind, Operation
+from trypact._masked_errors import masked
 from trypact._participant.calls.databases import DatabaseChosen, OtherFence
 from trypact._participant.calls.lock_waits import LockWaits, retry_of_waiter
 from trypact._participant.calls.runner import BatchKey, Runner
@@ -412,7 +413,7 @@ class Scheduler:
             if len(queued) == 1 or isinstance(error, FenceUnavailable | OtherFence):
                 return [(one, error) for one in queued]
             message = "a batch of %d calls failed; they run individually: %r"
-            logger.error(message, len(queued), error)
+            logger.error(message, len(queued), masked(error, [one.call.payload for one in queued]))
             return [(one, RUN_INDIVIDUALLY) for one in queued]
 
     # ------------------------------------------------------------ on the event loop

@@ -16,6 +16,7 @@ from trypact._call import (
 from trypact._code_places import UNKNOWN_PLACE, Place, raising_place
 from trypact._database.running_handler import running_transaction
 from trypact._enums import Kind, Operation
+from trypact._masked_errors import secrets_in
 from trypact._participant.handlers.marks import is_batch_handler
 from trypact._participant.sql.problems import UnfitTable
 from trypact._protocol.limits import GENERATED_BYTES_MAX
@@ -182,7 +183,8 @@ class BoundHandler:
                 request = with_generated(request, generated)
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
-            raise Refuse(f"invalid payload: {error}", failed=True) from error
+            why = secrets_in([call.payload]).mask(str(error))
+            raise Refuse(f"invalid payload: {why}", failed=True) from error
         if is_new_payload and (on_new_payload := getattr(self._request, ON_NEW_PAYLOAD, None)):
             on_new_payload(call.payload)
         return Call(

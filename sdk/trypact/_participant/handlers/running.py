@@ -11,13 +11,17 @@ import time
 import traceback
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from itertools import chain
 from typing import Any
 
 from trypact._call import (
     Call,
     IncomingCall,
+    readable_data,
 )
+from trypact._masked_errors import attach_secrets
 from trypact._private_names import frame_of
+from trypact.errors import HandlerAnswer
 from trypact.instrumentation import (
     HandlerObserver,
     LockWaitObserver,
@@ -37,13 +41,14 @@ class _Run:
     def __init__(
         self,
         runs: "set[_Run]",
-        call: Call[object],
+        calls: Sequence[Call[object]],
         timeout_s: float,
         context: AbstractContextManager[None],
     ) -> None:
         self._runs = runs
         self._context = context
-        self.call = call
+        self._calls = calls
+        self.call = calls[0]
         self.timeout_s = timeout_s
         self.started = time.perf_counter()
         self.thread = threading.get_ident()
@@ -53,9 +58,13 @@ class _Run:
         self._context.__enter__()
         self._runs.add(self)
 
-    def __exit__(self, *error: Any) -> None:
+    def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
         self._runs.discard(self)
-        self._context.__exit__(*error)
+        try:
+            if error is not None and not isinstance(error, HandlerAnswer):
+                attach_secrets(error, chain.from_iterable(map(readable_data, self._calls)))
+        finally:
+            self._context.__exit__(kind, error, trace)
 
 
 class RunningHandlers:
@@ -73,7 +82,7 @@ class RunningHandlers:
 
     def context(self, calls: Sequence[Call[object]], timeout_ms: int) -> _Run:
         """Return the context manager that surrounds a handler, for one call or those of a batch."""
-        return _Run(self._runs, calls[0], timeout_ms / 1000, handler_context(calls, self._observer))
+        return _Run(self._runs, calls, timeout_ms / 1000, handler_context(calls, self._observer))
 
     def report_lock_wait(self, call: IncomingCall, advice: str = "") -> None:
         """Count a wait for a lock that ended with a timeout or a deadlock, and log some of them."""

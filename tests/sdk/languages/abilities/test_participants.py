@@ -5,6 +5,7 @@ participants.py describes the services. Each starts once, so a scenario leaves n
 
 import asyncio
 import json
+import re
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, suppress
@@ -614,6 +615,47 @@ async def test_causes_differ_by_the_class_of_an_exception_and_lack_its_text(
     assert sorted(int(cause["transactions"]) for cause in causes) == [1, 1, 2], causes
     assert "the handler raised" in causes[0]["reason"]
     assert "private" not in str(causes)
+
+
+@ability("a masked field reaches no log, and the class of the error does", on_mysql=True)
+async def test_secret_of_a_failed_call_is_in_no_log_and_no_reason(
+    library: Participants, client: trypact.Client
+) -> None:
+    card, stored_card = "4111000011110001", "5500000011110002"
+    table = "bills (card VARCHAR(30) PRIMARY KEY, cents INT CHECK (cents < 100))"
+    library.query(f"CREATE TABLE {table}")
+    library.query(f"INSERT INTO bills VALUES ('{card}', 1), ('{stored_card}', 1)")
+    faults = [
+        {"sql": f"INSERT INTO bills VALUES ('{card}', 1)"},
+        {"sql": f"INSERT INTO bills VALUES ('x{card}', 500)"},
+        {"sql": f"INSERT INTO bills VALUES ('y', '{card}')"},
+        {"sql": "UPDATE bills SET card = (SELECT concat('55000000', '11110002')) WHERE cents = 1"},
+        {"then": "raise"},
+        {"then": "misuse"},
+        {"cents": card + "x"},
+    ]
+    secrets = {"payment": {"CardNumber": int(card), "password": "a private text"}}
+    logged_before = len(library.service.process.output)
+
+    async def fail(fault: dict[str, str]) -> str:
+        xid = new_xid()
+        with pytest.raises(trypact.TransactionFailed) as failed:
+            await run(client, tcc("library.locking", work() | fault | secrets), xid=xid)
+        if "cents" not in fault:
+            await until(lambda: xid in library.service.process.output)
+        shown = await cli.run("tx", "show", xid, "-o", "json", server=library.fronts.grpc)
+        return f"{failed.value} {shown.out}"
+
+    reported = str(await asyncio.gather(*map(fail, faults)))
+
+    log = library.service.process.output[logged_before:]
+    # Python's traceback quotes the source code of the handler.
+    log = re.sub(r'.*\("a private text"\)', "", log)
+    for secret in (card[:8], card[8:], stored_card, "private text"):
+        assert secret not in log + reported
+    assert re.search(r"Duplicate entry \*\*\* for key|duplicate key value", log)
+    assert re.search("Integrity|PgError|MySQLError|PSQLException|ER_DUP_ENTRY|'23505'", log)
+    assert re.search(r"participant_service.py|main.go|Abilities.java|abilities.[jt]s", log)
 
 
 @ability("operators see the place and the message of an exception, and initiators do not")

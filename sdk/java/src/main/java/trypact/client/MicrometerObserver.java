@@ -16,6 +16,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import trypact.internal.Bound;
 import trypact.internal.Observer;
+import trypact.internal.Secrets;
 import trypact.internal.Span;
 import trypact.internal.Warnings;
 
@@ -172,7 +173,8 @@ final class MicrometerObserver implements Observer {
         return;
       }
       if (error != null) {
-        guard(() -> observation.error(error));
+        // The error of an initiator's block may quote a row too.
+        guard(() -> observation.error(new Secrets(List.of()).masked(error)));
       }
       guard(() -> observation.lowCardinalityKeyValue("outcome", outcome).stop());
     }

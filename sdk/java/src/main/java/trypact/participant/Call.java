@@ -137,7 +137,8 @@ public final class Call<P> {
    */
   public <R> R tryResult(Class<R> type) {
     try {
-      return payloads.read(Routines.call(connection, "try_result", request.forRoutines()), type);
+      request.tryResult = Routines.call(connection, "try_result", request.forRoutines());
+      return payloads.read(request.tryResult, type);
     } catch (SQLException | IOException error) {
       throw undeclared(error);
     }
@@ -195,7 +196,8 @@ public final class Call<P> {
    * answered or the handler runs again. An exception is only logged.
    */
   public void afterTransaction(Runnable callback) {
-    Objects.requireNonNull(callbacks, "only a handler has a local transaction").add(callback);
+    Objects.requireNonNull(callbacks, "only a handler has a local transaction")
+        .add(callback, request);
   }
 
   /** Returns the value of a handler that has succeeded. */

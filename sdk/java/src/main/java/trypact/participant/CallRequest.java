@@ -9,6 +9,7 @@ import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
+import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
@@ -18,6 +19,7 @@ import trypact.Operation;
 import trypact.internal.Json;
 import trypact.internal.Observer;
 import trypact.internal.Payloads;
+import trypact.internal.Secrets;
 
 /**
  * The body of a request of the coordinator, with all fields decoded but the payload.
@@ -42,6 +44,8 @@ final class CallRequest {
   final String traceParent;
   // Whether this is the Try of a local pivot. The participant sets it when it has found the route.
   boolean isLocalPivot;
+  // The result of the branch's Try, once a handler has read it.
+  volatile String tryResult = "null";
   private final ObjectNode fields = Json.MAPPER.createObjectNode();
 
   CallRequest(byte[] bytes, String traceParent) throws IOException {
@@ -67,8 +71,8 @@ final class CallRequest {
       return value;
     } catch (Payloads.Mismatch error) {
       // Jackson's message is only logged, because it quotes values and class names.
-      LOG.log(WARNING, "a payload does not fit " + type.getName(), error);
-      throw invalidPayload(error.getMessage());
+      LOG.log(WARNING, "a payload does not fit " + type.getName(), masked(error));
+      throw invalidPayload(secretsOf(List.of(this)).mask(error.getMessage()));
     }
   }
 
@@ -90,6 +94,22 @@ final class CallRequest {
     } catch (IOException tooLarge) {
       return Json.MAPPER.missingNode();
     }
+  }
+
+  /** Returns an error of this call for a log or a span. */
+  Throwable masked(Throwable error) {
+    return secretsOf(List.of(this)).masked(error);
+  }
+
+  /** Returns the secrets in all that the handlers of some calls can read. */
+  static Secrets secretsOf(List<CallRequest> calls) {
+    var documents = new ArrayList<String>();
+    for (CallRequest call : calls) {
+      documents.add(call.body);
+      documents.add(call.tryResult);
+      call.field("shared_results").forEach(shared -> documents.add(shared.path("result").asText()));
+    }
+    return new Secrets(documents);
   }
 
   JsonNode field(String name) {

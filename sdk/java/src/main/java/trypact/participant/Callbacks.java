@@ -12,8 +12,15 @@ final class Callbacks {
   private final Deque<Runnable> waiting = new ArrayDeque<>();
   private boolean hasEnded;
 
-  synchronized void add(Runnable callback) {
-    waiting.push(callback);
+  synchronized void add(Runnable callback, CallRequest call) {
+    waiting.push(
+        () -> {
+          try {
+            callback.run();
+          } catch (RuntimeException error) {
+            LOG.log(ERROR, "an afterTransaction callback has failed", call.masked(error));
+          }
+        });
     if (hasEnded) {
       run();
     }
@@ -23,11 +30,7 @@ final class Callbacks {
   synchronized void run() {
     hasEnded = true;
     while (!waiting.isEmpty()) {
-      try {
-        waiting.pop().run();
-      } catch (RuntimeException error) {
-        LOG.log(ERROR, "an afterTransaction callback has failed", error);
-      }
+      waiting.pop().run();
     }
   }
 }

@@ -63,7 +63,7 @@ record LocalPivot<P>(Handler<P> handler) implements Handler<P> {
         long pauseNs = ThreadLocalRandom.current().nextLong(BACKOFF_BASE_NS << (failures - 1));
         if (failures == FAILURES_MAX || pauseNs > retryUntil - System.nanoTime()) {
           String subject = request.handlerName() + " of " + request.text("xid");
-          LOG.log(ERROR, subject + " keeps failing, so it is refused", error);
+          LOG.log(ERROR, subject + " keeps failing, so it is refused", request.masked(error));
           throw new Refuse(
               "GIVEN_UP: the handler keeps failing with " + Failures.classes(error), true);
         }

@@ -73,7 +73,7 @@ final class LockWaits {
         }
         shortUntil = wait == LockWait.LONG ? System.nanoTime() + SHORT_WAITS_NS : shortUntil;
       }
-      LOG.log(System.Logger.Level.WARNING, key + " got no lock: " + error);
+      LOG.log(System.Logger.Level.WARNING, key + " got no lock: " + call.masked(error));
       throw new Locked(attempt);
     } finally {
       synchronized (this) {

@@ -270,9 +270,10 @@ public final class Participant {
       span.end(answers.isEmpty() ? "skipped" : "ok", null);
       return answers;
     } catch (Throwable error) {
+      Throwable masked = CallRequest.secretsOf(batch.calls()).masked(error);
       Warnings.eachMinute(
-          "a batch of " + first.handlerName() + " failed, so its calls run alone", error);
-      span.end("error", error);
+          "a batch of " + first.handlerName() + " failed, so its calls run alone", masked);
+      span.end("error", masked);
       return Map.of();
     } finally {
       spans.values().forEach(unanswered -> unanswered.end("retry", null));
@@ -327,8 +328,9 @@ public final class Participant {
       return new Response(
           503, delay, later instanceof LockWaits.Locked ? LockWaits.Locked.BODY : "{}");
     } catch (Throwable error) {
-      LOG.log(ERROR, subject + " failed; the coordinator retries the call", error);
-      span.end("error", error);
+      Throwable masked = run.request.masked(error);
+      LOG.log(ERROR, subject + " failed; the coordinator retries the call", masked);
+      span.end("error", masked);
       if (Failures.lacksRoutines(error)) {
         return error(500, "outdated_routines");
       }

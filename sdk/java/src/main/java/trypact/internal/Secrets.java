@@ -1,0 +1,150 @@
+package trypact.internal;
+
+import com.fasterxml.jackson.core.JsonParser;
+import com.fasterxml.jackson.core.JsonStreamContext;
+import com.fasterxml.jackson.core.JsonToken;
+import java.io.IOException;
+import java.io.PrintWriter;
+import java.io.StringWriter;
+import java.util.Arrays;
+import java.util.Collections;
+import java.util.HashSet;
+import java.util.IdentityHashMap;
+import java.util.List;
+import java.util.Locale;
+import java.util.Objects;
+import java.util.Set;
+import java.util.regex.Pattern;
+
+/** Masks the values of secret fields, such as card numbers, in errors for logs and spans. */
+public final class Secrets {
+  private static final String MASK = "***";
+  private static final String DEFAULT_KEYS = "password,token,secret,card,iban,cvv";
+  private static final List<String> KEYS = keys();
+  // A shorter value, such as the month of a card, occurs in most texts by chance.
+  private static final int SECRET_CHARS_MIN = 3;
+  // Databases and validators truncate and escape a value, so each piece of this length is masked.
+  private static final int PIECE_CHARS = 8;
+  // The places where databases, drivers and ORMs quote values. These may come from another payload.
+  private static final Pattern QUOTED_VALUES =
+      Pattern.compile(
+          "(?m)(Failing row contains |Key \\([^=\\n]*\\)=|\\[parameters: |\\nparams: |dup key: "
+              + "|Duplicate entry |ncorrect \\w+ value: "
+              + "|invalid input (?:syntax|value) for [^:\\n]*: )"
+              + ".*?( for key .*| for column .*| already exists\\.| is not present in .*|$)");
+
+  private final Set<String> pieces = new HashSet<>();
+
+  /** Collects the values of the secret fields in some JSON documents. */
+  public Secrets(List<String> documents) {
+    for (String document : documents) {
+      try (JsonParser parser = Json.MAPPER.createParser(document)) {
+        for (JsonToken token; (token = parser.nextToken()) != null; ) {
+          boolean isValue = token.isNumeric() || token == JsonToken.VALUE_STRING;
+          if (isValue && isSecret(parser.getParsingContext())) {
+            add(parser.getText());
+          }
+        }
+      } catch (IOException undecodable) {
+        // No handler has seen the values after the error.
+      }
+    }
+  }
+
+  /** Returns a text without these secrets, and without the values that a database quotes. */
+  public String mask(String text) {
+    if (KEYS.isEmpty()) {
+      return text;
+    }
+    var masked = new StringBuilder();
+    int hiddenUntil = -1;
+    for (int start = 0; start < text.length(); start++) {
+      boolean follows = start <= hiddenUntil;
+      int last = Math.min(start + PIECE_CHARS, text.length());
+      for (int end = start + SECRET_CHARS_MIN; end <= last; end++) {
+        if (pieces.contains(text.substring(start, end))) {
+          hiddenUntil = Math.max(hiddenUntil, end);
+        }
+      }
+      if (start >= hiddenUntil) {
+        masked.append(text.charAt(start));
+      } else if (!follows) {
+        masked.append(MASK);
+      }
+    }
+    return QUOTED_VALUES.matcher(masked).replaceAll("$1" + MASK + "$2");
+  }
+
+  /**
+   * Returns an error itself if it shows no secret. Otherwise it returns a copy with the same stack,
+   * and with masked messages in all its causes.
+   */
+  public Throwable masked(Throwable error) {
+    return masked(error, Collections.newSetFromMap(new IdentityHashMap<>()));
+  }
+
+  private Throwable masked(Throwable error, Set<Throwable> seen) {
+    var printed = new StringWriter();
+    error.printStackTrace(new PrintWriter(printed));
+    if (mask(printed.toString()).equals(printed.toString())) {
+      return error;
+    }
+    seen.add(error);
+    Throwable cause = error.getCause();
+    Throwable copy =
+        create(
+            error.getClass(),
+            mask(Objects.requireNonNullElse(error.getMessage(), "")),
+            cause == null || seen.contains(cause) ? null : masked(cause, seen));
+    copy.setStackTrace(error.getStackTrace());
+    Arrays.stream(error.getSuppressed())
+        .filter(each -> !seen.contains(each))
+        .forEach(each -> copy.addSuppressed(masked(each, seen)));
+    return copy;
+  }
+
+  /**
+   * Creates an error of a class. If the class has no constructor for that, it uses the nearest
+   * superclass, and begins the message with the name of the class.
+   */
+  private static Throwable create(Class<?> wanted, String message, Throwable cause) {
+    for (Class<?> type = wanted; ; type = type.getSuperclass()) {
+      String text = type == wanted ? message : wanted.getName() + ": " + message;
+      try {
+        return (Throwable)
+            type.getConstructor(String.class, Throwable.class).newInstance(text, cause);
+      } catch (ReflectiveOperationException lacksConstructor) {
+        try {
+          return ((Throwable) type.getConstructor(String.class).newInstance(text)).initCause(cause);
+        } catch (ReflectiveOperationException | IllegalStateException lacksBoth) {
+          // Throwable, which ends the search, has both constructors.
+        }
+      }
+    }
+  }
+
+  private void add(String secret) {
+    int width = Math.min(secret.length(), PIECE_CHARS);
+    for (int start = 0; start + width <= secret.length(); start++) {
+      pieces.add(secret.substring(start, start + width));
+    }
+  }
+
+  private static boolean isSecret(JsonStreamContext context) {
+    if (context.inRoot()) {
+      return false;
+    }
+    String name = context.inObject() ? context.getCurrentName().toLowerCase(Locale.ROOT) : "";
+    return KEYS.stream().anyMatch(name::contains) || isSecret(context.getParent());
+  }
+
+  /** Returns the lower-case texts, one of which the name of a secret field contains. */
+  private static List<String> keys() {
+    String setting = System.getenv().getOrDefault("TRYPACT_REDACT_KEYS", "");
+    if (setting.equals("off")) {
+      return List.of();
+    }
+    String keys = setting.isEmpty() ? DEFAULT_KEYS : setting.toLowerCase(Locale.ROOT);
+    return Arrays.stream(keys.split("[, ]")).filter(key -> !key.isEmpty()).toList();
+  }
+}
