@@ -1,9 +1,10 @@
 """Parses, checks and binds the listen addresses of the gRPC and the HTTP server."""
 
 import errno
-import ipaddress
 import os
 import socket
+
+from trypact._protocol.loopback import is_loopback_host
 
 from trypact_coordinator.core.errors import CannotListen, NotLoopback
 
@@ -48,10 +49,9 @@ def require_loopback(listen: str, host: str, risk: str, advice: str = _TLS_OR_IN
 def is_loopback(listen: str, host: str) -> bool:
     """Return whether only this machine can reach a host's addresses. Raises CannotListen."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        return is_loopback_host(host)
     except OSError as error:
         raise CannotListen(f"cannot listen on {listen}: {error.strerror}.") from None
-    return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in found)
 
 
 def bind_socket(host: str, port: int) -> socket.socket:

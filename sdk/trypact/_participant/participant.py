@@ -525,7 +525,8 @@ class Participant(Generic[HandleT]):
 
         Raises:
             ValueError: the participant has no actions.
-            InvalidRequest: an address is invalid.
+            InvalidRequest: an address is invalid, or `listen` is not a loopback address although
+                there is no `coordinator`.
             EndpointTaken: on entering the block, the server cannot listen on the address.
             ParticipantError: on entering the block, a counter or statement does not fit its table.
         """
@@ -569,7 +570,8 @@ class Participant(Generic[HandleT]):
 
         Raises:
             ValueError: the participant has no actions.
-            InvalidRequest: an address is invalid.
+            InvalidRequest: an address is invalid, or `listen` is not a loopback address although
+                there is no `coordinator`.
             SystemExit: the server cannot start, for example because its port is in use.
         """
         from trypact._participant.grpc.server import run

@@ -4,9 +4,13 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, cast
 
+import pytest
+import trypact
 from trypact._participant.calls.scheduler import Scheduler
 from trypact._participant.grpc.call_key import CALL_KEY, CallKey
 from trypact._participant.grpc.server import ParticipantServicer
+from trypact.errors import InvalidRequest
+from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.v1 import participant_pb2
 
 
@@ -62,3 +66,23 @@ def test_call_key_rejects_all_calls_when_it_is_empty() -> None:
     call_key.set("")
 
     assert not call_key.matches(b"")
+
+
+@pytest.fixture
+def bank(tmp_path):
+    bank = trypact.Participant("bank", fence=SqlAlchemyFence(sqlite_engine(tmp_path / "bank.db")))
+    bank.message("note")(lambda call, connection: None)
+    return bank
+
+
+@pytest.mark.parametrize("listen", ["0.0.0.0:0", "[::]:0", "0.0.0.0:7100-7115", "192.0.2.1:7100"])
+def test_server_needs_a_coordinator_when_other_machines_can_reach_it(bank, listen):
+    with pytest.raises(InvalidRequest, match="would accept calls from any machine"):
+        bank.serve(listen)
+
+    assert bank.serve(listen, coordinator="127.0.0.1:1")
+
+
+@pytest.mark.parametrize("listen", ["127.0.0.1:0", "localhost:7100-7115", "[::1]:0", "unix:bank"])
+def test_server_needs_no_coordinator_when_only_this_machine_can_reach_it(bank, listen):
+    assert bank.serve(listen)

@@ -2,6 +2,7 @@
 
 import re
 
+from trypact._protocol.loopback import is_loopback_host
 from trypact._validation import require_target
 from trypact.errors import InvalidRequest
 
@@ -29,6 +30,16 @@ class Addresses:
                 "advertise must be a host without a port, because each process listens on a "
                 f"different port of {listen}, got {advertise!r}"
             )
+
+    @property
+    def is_exposed(self) -> bool:
+        """Whether other machines can reach the server."""
+        try:
+            host = self.listen.rpartition(":")[0].strip("[]")
+            return _has_port(self.listen) and not is_loopback_host(host)
+        except (OSError, UnicodeError):
+            # The server cannot listen on this host either, and reports why.
+            return False
 
     def endpoint(self, bound: str) -> str:
         """Return the address to register for a server that listens on `bound`."""

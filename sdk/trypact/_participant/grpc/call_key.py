@@ -34,7 +34,7 @@ class CallKey:
 
     Args:
         is_registering: whether the participant registers with a coordinator. Otherwise, every call
-            is accepted, as in tests.
+            is accepted, so the server listens only on a loopback address.
     """
 
     def __init__(self, *, is_registering: bool) -> None:

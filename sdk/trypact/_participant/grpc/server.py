@@ -163,6 +163,12 @@ class ParticipantServer:
         self._addresses = Addresses(listen, advertise)
         if coordinator is not None:
             split_endpoint(coordinator)
+        elif self._addresses.is_exposed:
+            raise InvalidRequest(
+                f"{runner.actions.participant} would accept calls from any machine at {listen}, "
+                "because it has no coordinator that gives it a call key; set the coordinator's "
+                "address, or listen on 127.0.0.1"
+            )
         self._runner = runner
         self._name = runner.actions.participant
         self._context = context
