@@ -29,6 +29,8 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.transport.permitted_endpoints import DEFAULT_ENDPOINTS, PermittedEndpoints
 
 ENVIRONMENT_PREFIX = "TRYPACT_"
+# Opened if no journal is named, but never created.
+EXISTING_JOURNAL = "sqlite:///trypact.db"
 # Defaults of `trypact dev`.
 DEV_JOURNAL = "sqlite:///trypact-dev.db"
 DEV_HTTP_LISTEN = "127.0.0.1:7080"
@@ -195,8 +197,9 @@ class Settings:
     )
     journal: str = _setting(
         _text,
-        "sqlite:///trypact.db",
-        "Journal URL: sqlite:///PATH, postgresql://..., mysql://..., or memory:.",
+        "",
+        "Journal URL: sqlite:///PATH, postgresql://..., mysql://..., or memory:. Required, unless "
+        "the file trypact.db exists.",
         secret=True,
     )
     journal_moved: bool = _setting(
@@ -402,6 +405,8 @@ def load_settings(
     environment: Mapping[str, str],
     path: Path | None = None,
     defaults: Mapping[str, object] | None = None,
+    *,
+    needs_journal: bool = False,
 ) -> Settings:
     """Merge the settings of all sources.
 
@@ -410,6 +415,7 @@ def load_settings(
         environment: usually os.environ.
         path: a TOML file, if there is one.
         defaults: by field name; override the defaults of `Settings`.
+        needs_journal: whether to use `existing_journal` if no source names a journal.
 
     Raises BadSetting with the setting and its source.
     """
@@ -427,6 +433,8 @@ def load_settings(
             if value is not None:
                 values[name] = _parse(setting.metadata["parse"], value, key, source)
                 break
+    if needs_journal and "journal" not in values:
+        values["journal"] = existing_journal(environment)
     declared = _declared(from_file.get(_PARTICIPANTS, {}), environment, str(path))
     settings = Settings(**values, participants=declared)
     if settings.backoff_base_ms > settings.backoff_cap_ms:
@@ -448,6 +456,25 @@ def load_settings(
     if settings.heartbeat_timeout_ms <= settings.heartbeat_interval_ms:
         raise BadSetting("heartbeat-timeout", "must exceed heartbeat-interval")
     return settings
+
+
+def existing_journal(environment: Mapping[str, str]) -> str:
+    """Return the URL of the journal that a command opens if its user has named none.
+
+    Raises BadSetting if that file is missing. A new journal would lack the open transactions of the
+    intended one, and could be lost with its container.
+    """
+    if urls.sqlite_path(EXISTING_JOURNAL).is_file():
+        return EXISTING_JOURNAL
+    right = variable_of("journal")
+    why = (
+        f"is not set; set --journal or {right} to its URL, such as postgresql://user@host/database "
+        f"or {EXISTING_JOURNAL} (`trypact dev` uses {DEV_JOURNAL})"
+    )
+    similar = {name for name in environment if name.upper().startswith(right)}
+    if unknown := similar.difference(map(variable_of, FIELDS)):
+        why += f". trypact does not read {', '.join(sorted(unknown))}"
+    raise BadSetting("journal", why)
 
 
 def _parse(parse: Callable[[object], Any], value: object, key: str, source: str) -> Any:

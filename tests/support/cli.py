@@ -7,7 +7,7 @@ import re
 import signal
 import sys
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -43,24 +43,26 @@ class Result:
 
 
 async def start(
-    *arguments: str, server: str = "", cwd: Path | None = None
+    *arguments: str, server: str = "", cwd: Path | None = None, variables: Mapping[str, str] = {}
 ) -> asyncio.subprocess.Process:
     """Start a command as a process."""
-    variables = {key: value for key, value in os.environ.items() if not key.startswith("TRYPACT_")}
+    inherited = {key: value for key, value in os.environ.items() if not key.startswith("TRYPACT_")}
     return await asyncio.create_subprocess_exec(
         str(TRYPACT),
         *arguments,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-        env=variables | ({"TRYPACT_SERVER": server} if server else {}),
+        env=inherited | dict(variables) | ({"TRYPACT_SERVER": server} if server else {}),
         cwd=cwd,
     )
 
 
-async def run_process(*arguments: str, server: str = "", cwd: Path | None = None) -> Result:
+async def run_process(
+    *arguments: str, server: str = "", cwd: Path | None = None, variables: Mapping[str, str] = {}
+) -> Result:
     """Run a command as a process, for commands that handle signals or configure logging."""
-    process = await start(*arguments, server=server, cwd=cwd)
+    process = await start(*arguments, server=server, cwd=cwd, variables=variables)
     out, err = await process.communicate(b"")
     _record(process, out, err)
     assert process.returncode is not None
@@ -115,12 +117,11 @@ class RunningCoordinator:
 
 @contextlib.asynccontextmanager
 async def serving(
-    journal: Path, *arguments: str, command: str = "serve"
+    journal: Path | None, *arguments: str, command: str = "serve"
 ) -> AsyncIterator[RunningCoordinator]:
     """Run a coordinator on a free port. Kills it at the end if it still runs."""
-    process = await start(
-        command, "--listen", "127.0.0.1:0", "--journal", f"sqlite:///{journal}", *arguments
-    )
+    named = ("--journal", f"sqlite:///{journal}") if journal else ()
+    process = await start(command, "--listen", "127.0.0.1:0", *named, *arguments)
     assert process.stderr is not None
     output = ""
     try:

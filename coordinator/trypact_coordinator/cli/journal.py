@@ -25,8 +25,7 @@ from trypact_coordinator.cli.output import (
     print_table,
 )
 from trypact_coordinator.journal import copying, maintenance
-from trypact_coordinator.journal.url import sqlite_path
-from trypact_coordinator.settings import DEV_JOURNAL, FIELDS, variable_of
+from trypact_coordinator.settings import FIELDS, existing_journal, variable_of
 from trypact_coordinator.text import csv_text
 
 
@@ -39,14 +38,13 @@ def journal() -> None:
 
 
 def _journal_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    default = str(FIELDS["journal"].default)
     return click.option(
         "--journal",
         "url",
         envvar=variable_of("journal"),
-        default=default,
+        callback=lambda _context, _option, url: url or existing_journal(os.environ),
         metavar="URL",
-        help=f"{FIELDS['journal'].metadata['help']} [{variable_of('journal')}; default {default}]",
+        help=f"{FIELDS['journal'].metadata['help']} [{variable_of('journal')}]",
     )(command)
 
 
@@ -142,7 +140,6 @@ def verify(url: str, output: Format) -> None:
 
     Exits with 1 if there are problems. Can run while a coordinator is running.
     """
-    _require_existing_default(url)
     report = asyncio.run(maintenance.verify(url))
     if output in (Format.JSON, Format.JSONL):
         print_json(_view(report))
@@ -253,14 +250,3 @@ def _print_results(results: Sequence[Any], version: str, output: Format) -> None
 def _count(results: Iterable[Any]) -> str:
     counts = Counter(result.status for result in results)
     return ", ".join(f"{count} {status}" for status, count in counts.most_common())
-
-
-def _require_existing_default(url: str) -> None:
-    """Raise CommandError if the URL is the default and its file does not exist."""
-    default = str(FIELDS["journal"].default)
-    if url == default and url.startswith("sqlite:") and not sqlite_path(url).exists():
-        raise CommandError(
-            "there is no journal to verify",
-            f"{default}, the default of `trypact serve`, does not exist",
-            f"Name the journal with --journal. `trypact dev` uses {DEV_JOURNAL}.",
-        )

@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import structlog
 from trypact._protocol.urls import hide_secrets
 
 from trypact_coordinator.cli.errors import from_error_code
 from trypact_coordinator.cli.grpc_poller import disable_fork_handlers, use_classic_poller
 from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.journal.url import sqlite_path
 from trypact_coordinator.settings import (
     DEV_CONSOLE_LISTEN,
     DEV_HTTP_LISTEN,
@@ -26,6 +28,8 @@ from trypact_coordinator.settings import (
 
 if TYPE_CHECKING:
     from trypact_coordinator.bootstrap import RunningServer
+
+log = structlog.get_logger(__name__)
 
 # Defaults of `dev` that differ from those of `serve`.
 _DEV_DEFAULTS = {
@@ -68,13 +72,15 @@ def serve(config: Path | None, shared_listen: str, **flags: object) -> int:
     HOST:PORT" to stderr once it is ready. SIGTERM stops it gracefully, a second SIGTERM at once.
     With --workers, SIGHUP restarts the processes one after another.
     """
-    settings = replace(load_settings(flags, os.environ, config), shared_listen=shared_listen)
+    settings = load_settings(flags, os.environ, config, needs_journal=True)
+    settings = replace(settings, shared_listen=shared_listen)
     if settings.workers > 1:
         from trypact_coordinator.cli.workers import run_workers
 
         return run_workers(settings, config, flags)
 
     def ready(running: "RunningServer") -> None:
+        log.info("journal opened", journal=_describe_journal(settings.journal))
         if running.http_url:
             click.echo(f"transactions over HTTP at {running.http_url}", err=True)
             click.echo(f"metrics at {running.http_url}/metrics", err=True)
@@ -113,6 +119,11 @@ def dev(config: Path | None, **flags: object) -> None:
         click.echo(f"listening on {address}", err=True)
 
     _run(settings, ready)
+
+
+def _describe_journal(url: str) -> str:
+    """Return the absolute path of an SQLite file, or another URL without its password."""
+    return str(sqlite_path(url).absolute()) if url.startswith("sqlite:") else hide_secrets(url)
 
 
 def _run(settings: Settings, ready: Callable[["RunningServer"], None]) -> None:

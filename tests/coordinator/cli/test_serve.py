@@ -31,6 +31,26 @@ from tests.support.waiting import SECONDS_MAX
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.parametrize("command", ["serve --workers 2", "serve", "journal migrate"])
+async def test_command_creates_no_journal_that_is_not_named(command, tmp_path):
+    variables = {"TRYPACT_JOURNAL_URL": "postgresql://ada:secret@db/journal", "TRYPACT_JOURNAL": ""}
+
+    ended = await run_process(*command.split(), cwd=tmp_path, variables=variables)
+
+    assert "set --journal or TRYPACT_JOURNAL to its URL" in ended.error
+    assert "does not read TRYPACT_JOURNAL_URL" in ended.error
+    assert "secret" not in ended.err
+    assert list(tmp_path.iterdir()) == []
+
+
+async def test_serve_opens_an_existing_default_journal_and_names_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    await run("journal", "migrate", "--journal", "sqlite:///trypact.db")
+
+    async with serving(None) as coordinator:
+        assert f'"journal": "{tmp_path.resolve()}/trypact.db"' in coordinator.output
+
+
 async def test_serve_stops_on_sigterm_and_keeps_transactions(tmp_path: Path) -> None:
     async with serving(tmp_path / "journal.db") as coordinator:
         async with grpc.aio.insecure_channel(coordinator.address) as channel:
@@ -139,7 +159,7 @@ async def test_serve_reports_invalid_addresses_journals_and_settings(tmp_path: P
             run_process("serve", "--listen", "0.0.0.0:0", "--journal", "memory:"),
             run_process(*free, "memory:", "--http-listen", "0.0.0.0:0"),
             run_process(*free, "memory:", "--insecure", "--console-listen", "0.0.0.0:0"),
-            run_process("serve", "--listen", "localhost"),
+            run_process("serve", "--listen", "localhost", "--journal", "memory:"),
             run_process(*free, "oracle://x"),
             run_process(*free, f"sqlite:///{tmp_path}/none/journal.db"),
             run_process(*free, f"sqlite:///{read_only}"),
@@ -353,9 +373,9 @@ async def test_dev_reads_config_file_and_help_has_its_defaults(tmp_path: Path) -
 
     assert "sqlite:///trypact-dev.db]" in "".join(dev_help.out.split())
     assert "sqlite:///trypact.db" not in dev_help.out
-    assert "sqlite:///trypact.db]" in "".join(serve.out.split())
+    assert "[TRYPACT_JOURNAL]" in serve.out
     assert f"call-timeout ({config})" in invalid.error
-    assert "sqlite:///trypact.db, the default of `trypact serve`, does not exist" in verified.error
+    assert "journal is not set" in verified.error
     assert "`trypact dev` uses sqlite:///trypact-dev.db" in verified.error
 
 
