@@ -79,17 +79,18 @@ def _texts(error: BaseException) -> list[str]:
 
 def _copy(error: BaseException, secrets: Secrets, members: list[BaseException]) -> BaseException:
     message, _, *notes = map(secrets.mask, _texts(error))
+    kind: type = type(error)
     copy: BaseException
     if members:
         copy = BaseExceptionGroup(message.rpartition(" (")[0], members)
     else:
         try:
-            subclass = _same_name(type(error), type(error))
+            subclass = _same_name(kind, kind)
             copy = subclass.__new__(subclass)
             format_exception_only(copy)
         except Exception:
             # The class is final, as pydantic's ValidationError is, or it needs its constructor.
-            copy = _same_name(type(error), Exception)()
+            copy = _same_name(kind, Exception)()
         copy.args = (message,)
     for note in notes:
         copy.add_note(note)
@@ -97,7 +98,7 @@ def _copy(error: BaseException, secrets: Secrets, members: list[BaseException]) 
 
 
 @lru_cache(maxsize=256)
-def _same_name(original: type[BaseException], base: type[BaseException]) -> type[BaseException]:
+def _same_name(original: type, base: type) -> type[BaseException]:
     """Return a class with the name of the original, whose instances show only their argument."""
     namespace = {
         "__module__": original.__module__,

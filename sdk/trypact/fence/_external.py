@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from trypact._call import PENDING, IncomingCall, Ok, Pending, Refused
 from trypact._enums import Operation
+from trypact._masked_errors import secrets_in
 from trypact.errors import AlreadyCompleted, CompletionTooEarly, NotPending, Refuse
 from trypact.fence import _rules as rules
 from trypact.fence._fence import Fence
@@ -183,7 +184,8 @@ class ExternalFence(Fence[Effect]):
                 return Pending()
             if isinstance(result, bytes) and isinstance(stored, Refused):
                 message = "%s of branch %s of %s had an effect that may not be undone: %s"
-                logger.error(message, call.operation, call.branch_id, call.xid, stored.reason)
+                reason = secrets_in([call.payload]).mask(stored.reason)
+                logger.error(message, call.operation, call.branch_id, call.xid, reason)
             return stored
         return answer if isinstance(answer, Refused) or call.operation in WITH_RESULT else Ok()
 

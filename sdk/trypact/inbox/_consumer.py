@@ -20,6 +20,7 @@ from trypact._database.errors import driver_message, is_outage, lock_as_outage
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
 from trypact._database.time_limits import time_limits
+from trypact._masked_errors import masked
 from trypact._participant.handlers.sessions import blocking_handler
 from trypact._participant.handlers.signatures import is_async_def, is_or_wraps_async_def
 from trypact._replays import handling
@@ -275,7 +276,8 @@ class Consumer:
         return state, head is not None
 
     async def _record_failure(self, message: Message, source: str, error: BaseException) -> State:
-        reason = f"{type(error).__name__}: {error}"
+        shown = masked(error, [message.payload])
+        reason = f"{type(error).__name__}: {shown}"
 
         def record(connection: Connection) -> State:
             state = self._inbox.fail(connection, message, reason, _source=source)
@@ -284,7 +286,7 @@ class Consumer:
             return state
 
         logger.warning(
-            "message %s (%s) failed: %s", message.id, message.topic, reason, exc_info=error
+            "message %s (%s) failed: %s", message.id, message.topic, reason, exc_info=shown
         )
         # Until the message is stored, later messages of its key would pass it.
         while (state := await self._try(record)) is None and source:  # noqa: ASYNC110
@@ -336,7 +338,7 @@ class Consumer:
         deadline, is_new = time.monotonic() + self._limits.deadline_ms / 1_000, False
         try:
             with (
-                running_callbacks(is_async=self._guarded.dialect.is_async),
+                running_callbacks([message], is_async=self._guarded.dialect.is_async),
                 self._guarded.begin(self._limits) as transaction,
             ):
                 transaction.expects_handler = True

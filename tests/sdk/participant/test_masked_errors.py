@@ -162,7 +162,10 @@ async def test_secret_in_the_result_of_a_try_is_masked_when_its_cancel_fails(ban
 
     async with Environment([bank.participant]) as env:
         with suppress(trypact.TransactionCancelled):
-            steps = [trypact.saga("bank.pay"), trypact.saga("bank.refuse", after=["pay"], pivot=True)]
+            steps = [
+                trypact.saga("bank.pay"),
+                trypact.saga("bank.refuse", after=["pay"], pivot=True),
+            ]
             await env.execute("pay", steps)
         await env.run_until_idle()
 

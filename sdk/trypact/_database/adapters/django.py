@@ -258,10 +258,10 @@ class DjangoTransaction(SqlTransaction):
     def _commit(self) -> None:
         try:
             self._leave_atomic()
-        except Exception:
+        except Exception as error:
             if not self._committed:
                 raise
-            log_failed_hook(self._subject, committed=True)
+            log_failed_hook(self._subject, error, committed=True)
 
     def _close(self) -> None:
         if self._atomic is not None:

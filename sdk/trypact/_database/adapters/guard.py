@@ -33,6 +33,7 @@ from trypact._call import (
 )
 from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_lock, may_write
 from trypact._database.adapters.stale_rows import RowChecks
+from trypact._database.after_transaction import masked_in_transaction
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
 from trypact._database.dialects.postgresql import is_aborted
@@ -378,8 +379,8 @@ class SqlTransaction(SqlConnection):
         for hook in hooks:
             try:
                 hook(committed)
-            except Exception:
-                log_failed_hook(self._subject, committed=committed)
+            except Exception as error:
+                log_failed_hook(self._subject, error, committed=committed)
 
     # ------------------------------------------------------------ for each library
 
@@ -491,7 +492,8 @@ def savepoint_problem(error: Exception) -> str:
     return ENDED_TRANSACTION if code in _ENDED or "no such savepoint" in str(error) else ""
 
 
-def log_failed_hook(subject: str, *, committed: bool) -> None:
-    """Log the current exception of a hook, which cannot change the transaction's outcome."""
+def log_failed_hook(subject: str, error: Exception, *, committed: bool) -> None:
+    """Log the exception of a hook, which cannot change the transaction's outcome."""
     outcome = "committed" if committed else "rolled back"
-    logger.exception("a commit hook of %s failed; the local transaction is %s", subject, outcome)
+    message = "a commit hook of %s failed; the local transaction is %s"
+    logger.error(message, subject, outcome, exc_info=masked_in_transaction(error))

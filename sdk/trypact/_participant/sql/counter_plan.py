@@ -4,11 +4,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import NamedTuple, cast
 
-from trypact._call import Call
+from trypact._call import Call, readable_data
 from trypact._database.adapters.guard import SqlConnection
 from trypact._database.errors import driver_message, error_code, is_rejection, is_violation
 from trypact._database.queries import Result
 from trypact._enums import Operation
+from trypact._masked_errors import secrets_in
 from trypact._participant.sql.counter_columns import EXACT, CounterColumns, Number, plain_value
 from trypact._participant.sql.counter_declaration import CounterDeclaration, Meaning
 from trypact._participant.sql.counter_sql import CEILING, NO_CHANGE, Change, CounterSql
@@ -202,9 +203,8 @@ class CounterPlan(Plan):
         message = (
             "%s try of %s is refused by the database; further such refusals are not logged: %s"
         )
-        self._warnings.warn(
-            error_code(error), message, call.action, call.xid, driver_message(error)
-        )
+        why = secrets_in(readable_data(call)).mask(driver_message(error))
+        self._warnings.warn(error_code(error), message, call.action, call.xid, why)
         label = self._label(run.element, run.values) if run else ""
         if is_violation(error) and self._declared.meaning is not Meaning.ADD:
             return Refuse((self._declared.refuse or INSUFFICIENT) + label)
