@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strconv"
 	"time"
 )
 
@@ -13,8 +14,8 @@ import (
 var (
 	// ErrCompletionTooEarly means that the handler has not committed yet. Retry the completion later.
 	ErrCompletionTooEarly = errors.New("trypact: the operation is not pending yet")
-	// ErrAlreadyCompleted means that the operation already has its result or its refusal, or that
-	// an operator has skipped it.
+	// ErrAlreadyCompleted means that the operation already has its result or its refusal, that the
+	// key's run has its refusal, or that an operator has skipped it.
 	ErrAlreadyCompleted = errors.New("trypact: the operation is already complete, or an operator has skipped it")
 	// ErrCancelledBeforeCompletion means that the branch was cancelled, so the result is no longer needed.
 	ErrCancelledBeforeCompletion = errors.New("trypact: the branch was cancelled before its completion")
@@ -54,24 +55,28 @@ func (p *Participant[Tx]) Complete(
 	if err := fence.checkRollback(ctx, call); err != nil {
 		return err
 	}
-	args := []any{key.Xid, key.BranchID, string(key.Operation), answer}
+	runNumber := ""
+	if key.RunNumber != 0 {
+		runNumber = strconv.Itoa(key.RunNumber)
+	}
+	args := []any{key.Xid, key.BranchID, string(key.Operation), answer, runNumber}
 	isDeclined := answer.Refused != nil && key.Operation == OperationTry
 	err = fence.transact(ctx, call, func(tx Tx, conn Conn) error {
-		outcome, err := conn.call(ctx, "trypact_finish", args...)
+		outcome, err := conn.call(ctx, "trypact_finish_run", args...)
 		switch {
 		case err != nil:
 			return err
 		case outcome != "completed":
 			return notPending[outcome] // nil if a Cancel follows
 		case effect != nil:
-			return runEffect(ctx, conn, func() error { return effect(tx) })
+			return runEffect(ctx, conn, key, func() error { return effect(tx) })
 		case isDeclined:
 			return errNotUndone
 		}
 		return nil
 	})
 	if err == nil && !fence.isBuiltIn {
-		_, err = fence.checkCommit(ctx, call, "trypact_finish", args...)
+		_, err = fence.checkCommit(ctx, call, "trypact_finish_run", args...)
 	}
 	if err != nil {
 		return err
@@ -102,18 +107,22 @@ func completionOf(result any) (completion, error) {
 	return completion{Ok: encoded, ExpiresAt: expiresAt}, err
 }
 
-// runEffect fails if the effect has ended its transaction, or ignored a lock timeout.
-func runEffect(ctx context.Context, conn Conn, effect func() error) error {
-	return conn.unbroken(ctx, func() error {
-		started := time.Now()
-		if err := effect(); err != nil {
-			return err
-		}
-		if conn.mayHaveTimedOut(ctx, time.Since(started)) {
-			return errIgnoredTimeout
-		}
-		return nil
-	})
+// runEffect fails if the effect has ended its transaction, or ignored a lock timeout. No commit of
+// the effect can store the completion.
+func runEffect(ctx context.Context, conn Conn, key Key, effect func() error) error {
+	_, err := conn.call(ctx, "trypact_begin_effect", key.Xid, key.BranchID, string(key.Operation))
+	if err != nil {
+		return err
+	}
+	started := time.Now()
+	if err := effect(); err != nil {
+		return err
+	}
+	if conn.mayHaveTimedOut(ctx, time.Since(started)) {
+		return errIgnoredTimeout
+	}
+	_, err = conn.call(ctx, "trypact_end_effect", key.Xid, key.BranchID)
+	return err
 }
 
 func (p *Participant[Tx]) report(ctx context.Context, key Key, answer completion) {

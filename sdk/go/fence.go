@@ -68,6 +68,21 @@ func (c Conn) enter(ctx context.Context, call incomingCall, wait lockWait) (stri
 	return c.call(ctx, "trypact_enter", call.argument)
 }
 
+// runNumber returns the [Key.RunNumber] of a call whose handler must run.
+func (c Conn) runNumber(ctx context.Context, call incomingCall) (int, error) {
+	switch {
+	case call.Operation == OperationTry:
+		return 0, nil
+	case call.Attempt == 1:
+		return 1, nil
+	}
+	number, err := c.call(ctx, "trypact_run_number", call.argument)
+	if err != nil {
+		return 0, err
+	}
+	return strconv.Atoi(number)
+}
+
 func (c Conn) exec(ctx context.Context, statement string) error {
 	if _, err := c.query(ctx, statement); !errors.Is(err, sql.ErrNoRows) {
 		return err
@@ -75,24 +90,12 @@ func (c Conn) exec(ctx context.Context, statement string) error {
 	return nil
 }
 
-// unbroken runs work, and fails unless one transaction is open from its start to its end.
-func (c Conn) unbroken(ctx context.Context, work func() error) error {
-	if err := c.exec(ctx, "SAVEPOINT trypact_work"); err != nil {
-		return err
-	}
-	if err := work(); err != nil {
-		return err
-	}
-	if err := c.exec(ctx, "RELEASE SAVEPOINT trypact_work"); err != nil {
-		return fmt.Errorf("the transaction has ended early; "+
-			"do not commit, roll back, change the schema or ignore an SQL error in it: %w", err)
-	}
-	return nil
-}
-
 // checkBegun fails unless a transaction is open.
 func (c Conn) checkBegun(ctx context.Context) error {
-	err := c.unbroken(ctx, func() error { return nil })
+	err := c.exec(ctx, "SAVEPOINT trypact_work")
+	if err == nil {
+		err = c.exec(ctx, "RELEASE SAVEPOINT trypact_work")
+	}
 	if err == nil && c.dialect == MySQL && !c.isBuiltIn {
 		// Without autocommit, MySQL accepts a savepoint even if no transaction has begun.
 		if err = c.exec(ctx, "CALL _trypact_require_transaction(FALSE)"); isMissing(err) {

@@ -14,6 +14,9 @@ type Key struct {
 	BranchID  string    `json:"branch_id"`
 	Operation Operation `json:"operation"`
 	Database  string    `json:"database,omitempty"` // the name in [Databases], or empty
+	// RunNumber is 1 in a Confirm, Cancel or Deliver, and one more after each completion as refused.
+	// It keeps a late completion of a refused run from ending the next run. 0 stands for any run.
+	RunNumber int `json:"run_number,omitempty"`
 }
 
 // Call is a call of the coordinator, with a payload of type P.

@@ -60,6 +60,9 @@ class Call(Generic[RequestT]):
     database: str = ""
     # The results of earlier steps by branch id, which `result_of` decodes.
     shared_results: Mapping[str, bytes] = field(default_factory=dict, hash=False)
+    # 1, and one more after each refusal of this pending operation by a completer. Unlike `attempt`,
+    # it stays the same in a retry. Pass it to the completer of a Confirm, Cancel or Deliver.
+    run_number: int = 1
 
     def derived_id(self, name: str) -> str:
         """Return a UUID that is the same in each attempt and replay of this operation.

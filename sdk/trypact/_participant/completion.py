@@ -66,7 +66,8 @@ class PendingCompleter:
     If the operation is not pending, all methods raise one of four errors:
 
     * CompletionTooEarly: its handler has not committed yet. Retry the completion later.
-    * AlreadyCompleted: an earlier completion has succeeded. Do not retry.
+    * AlreadyCompleted: an earlier completion has ended the operation, or the run with this
+      `run_number`. Do not retry.
     * CancelledBeforeCompletion: the decision is Cancel. Do not retry. The error's `completed`
       is True if the effect has been written, so that the Cancel undoes it.
     * SkippedBeforeCompletion: an operator has skipped the branch. Do not retry.
@@ -86,7 +87,13 @@ class PendingCompleter:
         self._client = client
 
     def complete(
-        self, xid: str, branch_id: str, operation: Operation | str, result: object = None
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        result: object = None,
+        *,
+        run_number: int | None = None,
     ) -> CompletionResult:
         """Complete an operation with a result, without further writes.
 
@@ -95,8 +102,9 @@ class PendingCompleter:
             branch_id: the branch.
             operation: the pending operation: "try", "confirm", "cancel" or "deliver".
             result: the operation's result, which may be Reserved for the Try of a tcc branch.
+            run_number: the `call.run_number` of the pending call; by default, any run.
         """
-        return self.run(xid, branch_id, operation, lambda connection: result)
+        return self.run(xid, branch_id, operation, lambda connection: result, run_number=run_number)
 
     def refuse(
         self,
@@ -107,6 +115,7 @@ class PendingCompleter:
         text: str | None = None,
         *,
         undo: Effect | None = None,
+        run_number: int | None = None,
     ) -> CompletionResult:
         """Complete an operation as refused.
 
@@ -122,12 +131,19 @@ class PendingCompleter:
             reason: a machine-readable code, as in `Refuse`.
             text: the explanation, which the initiator may show to its user.
             undo: a function that undoes the pending operation's writes if no Cancel follows.
+            run_number: the `call.run_number` of the pending call; by default, any run.
         """
-        pending = _Pending(xid, branch_id, Operation(operation))
+        pending = _Pending(xid, branch_id, Operation(operation), run_number)
         return self._complete(pending, _refusing(Refuse(reason, text)), undo)
 
     def run(
-        self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        effect: Effect,
+        *,
+        run_number: int | None = None,
     ) -> CompletionResult:
         """Run an effect, and complete the operation with its result.
 
@@ -145,8 +161,9 @@ class PendingCompleter:
                 operation but Try. For such a Try they must undo its writes, so a refusal without
                 any write raises ParticipantError. Any other exception is raised here too, and the
                 operation stays PENDING.
+            run_number: the `call.run_number` of the pending call; by default, any run.
         """
-        return self._complete(_Pending(xid, branch_id, Operation(operation)), effect)
+        return self._complete(_Pending(xid, branch_id, Operation(operation), run_number), effect)
 
     def _complete(
         self, pending: "_Pending", effect: Effect, undo: Effect | None = None
@@ -154,7 +171,9 @@ class PendingCompleter:
         with self._client._paused():  # noqa: SLF001 (own class)
             outcome = pending.commit(self._fence, effect, undo)
         try:
-            return pending.reported(outcome, self._client.report(*pending, **_report_of(outcome)))
+            return pending.reported(
+                outcome, self._client.report(*pending.key, **_report_of(outcome))
+            )
         except _REPORT_ERRORS as error:
             return pending.unreported(error)
 
@@ -183,7 +202,13 @@ class AsyncPendingCompleter:
         self._client = client
 
     async def complete(
-        self, xid: str, branch_id: str, operation: Operation | str, result: object = None
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        result: object = None,
+        *,
+        run_number: int | None = None,
     ) -> CompletionResult:
         """Complete an operation with a result, without further writes.
 
@@ -192,8 +217,11 @@ class AsyncPendingCompleter:
             branch_id: the branch.
             operation: the pending operation: "try", "confirm", "cancel" or "deliver".
             result: the operation's result, which may be Reserved for the Try of a tcc branch.
+            run_number: the `call.run_number` of the pending call; by default, any run.
         """
-        return await self.run(xid, branch_id, operation, lambda connection: result)
+        return await self.run(
+            xid, branch_id, operation, lambda connection: result, run_number=run_number
+        )
 
     async def refuse(
         self,
@@ -204,6 +232,7 @@ class AsyncPendingCompleter:
         text: str | None = None,
         *,
         undo: Effect | None = None,
+        run_number: int | None = None,
     ) -> CompletionResult:
         """Complete an operation as refused.
 
@@ -219,12 +248,19 @@ class AsyncPendingCompleter:
             reason: a machine-readable code, as in `Refuse`.
             text: the explanation, which the initiator may show to its user.
             undo: a function that undoes the pending operation's writes if no Cancel follows.
+            run_number: the `call.run_number` of the pending call; by default, any run.
         """
-        pending = _Pending(xid, branch_id, Operation(operation))
+        pending = _Pending(xid, branch_id, Operation(operation), run_number)
         return await self._complete(pending, _refusing(Refuse(reason, text)), undo)
 
     async def run(
-        self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        effect: Effect,
+        *,
+        run_number: int | None = None,
     ) -> CompletionResult:
         """Run an effect, and complete the operation with its result.
 
@@ -242,8 +278,11 @@ class AsyncPendingCompleter:
                 operation but Try. For such a Try they must undo its writes, so a refusal without
                 any write raises ParticipantError. Any other exception is raised here too, and the
                 operation stays PENDING.
+            run_number: the `call.run_number` of the pending call; by default, any run.
         """
-        return await self._complete(_Pending(xid, branch_id, Operation(operation)), effect)
+        return await self._complete(
+            _Pending(xid, branch_id, Operation(operation), run_number), effect
+        )
 
     async def _complete(
         self, pending: "_Pending", effect: Effect, undo: Effect | None = None
@@ -256,7 +295,7 @@ class AsyncPendingCompleter:
             else:
                 outcome = await in_own_thread(lambda: pending.commit(self._fence, effect, undo))
         try:
-            reported = await self._client.report(*pending, **_report_of(outcome))
+            reported = await self._client.report(*pending.key, **_report_of(outcome))
         except _REPORT_ERRORS as error:
             return pending.unreported(error)
         return pending.reported(outcome, reported)
@@ -275,6 +314,11 @@ class _Pending(NamedTuple):
     xid: str
     branch_id: str
     operation: Operation
+    run_number: int | None
+
+    @property
+    def key(self) -> tuple[str, str, Operation]:
+        return self.xid, self.branch_id, self.operation
 
     def commit(self, fence: Fence[HandleT], effect: Effect, undo: Effect | None) -> Ok | Refused:
         """Run the effect, and complete the operation. Raises TypeError for a wrong function."""
@@ -285,7 +329,8 @@ class _Pending(NamedTuple):
 
         reruns = Reruns()
         undo = undo and reruns.checked(self._blocking(fence, undo))
-        attempt = partial(fence.run_and_complete, *self, reruns.checked(encoded), undo)
+        checked = reruns.checked(encoded)
+        attempt = partial(fence.run_and_complete, *self.key, checked, undo, self.run_number)
         try:
             return reruns.until_fresh(attempt)
         except StaleRows as error:
@@ -300,7 +345,7 @@ class _Pending(NamedTuple):
         call = blocking_handler("the completer", effect, 0, is_async=fence.is_async)
 
         def invoke_effect(connection: HandleT) -> object:
-            with handling("completion", *self):
+            with handling("completion", *self.key):
                 return call(connection)
 
         return invoke_effect

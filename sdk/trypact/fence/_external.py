@@ -109,12 +109,13 @@ class ExternalFence(Fence[Effect]):
         effect = _effect(call, _state_before(first))
         if effect.state is EffectState.UNKNOWN and (late := rules.try_too_late(call, self.now())):
             return [late]
+        claim = Claim(call, row)
         try:
-            (result,) = work.handler([Claim(call, row)], effect)
+            (result,) = work.handler([claim], effect)
         except Refuse as refusal:
             result = refusal
         if isinstance(result, bytes):
-            return [self._store_result(call, result, effect)]
+            return [self._store_result(claim, result, effect)]
         if not isinstance(result, Refuse):
             return [Pending() if result is PENDING else result]
         is_cancel = call.operation is Operation.CANCEL
@@ -123,7 +124,7 @@ class ExternalFence(Fence[Effect]):
             # would forbid the retry of a repeatable Try, and returning a Cancel's row to TRIED
             # would claim that its Try has completed.
             return [Refused(result.reason, result.failed)]
-        return [self._store_result(call, result, effect)]
+        return [self._store_result(claim, result, effect)]
 
     def run_and_complete(
         self,
@@ -132,9 +133,10 @@ class ExternalFence(Fence[Effect]):
         operation: Operation | str,
         effect: Callable[[Any], bytes | Refuse],
         undo: Callable[[Any], object] | None = None,
+        run_number: int | None = None,
     ) -> Ok | Refused:
         """Complete a PENDING operation. `effect` receives a connection of the other fence."""
-        return self._fence.run_and_complete(xid, branch_id, operation, effect, undo)
+        return self._fence.run_and_complete(xid, branch_id, operation, effect, undo, run_number)
 
     def skip(self, call: IncomingCall, /) -> SkipResult:
         """Close the row of a call, without waiting for a running handler.
@@ -158,10 +160,9 @@ class ExternalFence(Fence[Effect]):
         (transition,) = self._claim_and_commit([call], Work(intend))
         return transition, new[0] if new else None
 
-    def _store_result(
-        self, call: IncomingCall, result: bytes | Refuse, before: Effect
-    ) -> CallResult:
+    def _store_result(self, claim: Claim, result: bytes | Refuse, before: Effect) -> CallResult:
         """Complete the pending operation with the handler's result, and return the answer."""
+        call = claim.call
         is_first = before.state is EffectState.NOTHING or call.is_replay
         attempt = partial(
             self._attempt_completion,
@@ -170,6 +171,7 @@ class ExternalFence(Fence[Effect]):
             lambda handle: result,
             # The handler itself has refused, so its effect is the handler's to undo.
             undo=lambda handle: None,
+            run_number=claim.run_number,
             needs_no_cancel=is_first,
         )
         try:

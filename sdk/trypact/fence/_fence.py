@@ -276,6 +276,7 @@ class Fence(Generic[HandleT]):
         *,
         ok: object = None,
         refused: str | None = None,
+        run_number: int | None = None,
     ) -> bool:
         """Complete a PENDING operation in the caller's local transaction.
 
@@ -295,6 +296,8 @@ class Fence(Generic[HandleT]):
             ok: the result of a successful operation; Reserved is allowed for the Try of a tcc
                 branch.
             refused: the reason of a refusal.
+            run_number: the `call.run_number` of the pending call. It keeps a late completion of a
+                refused run from completing the next run.
 
         Returns:
             False if a Cancel will undo the refused Try, and otherwise True.
@@ -317,7 +320,7 @@ class Fence(Generic[HandleT]):
             raise InvalidRequest("pass either ok or refused, not both")
         transaction = self.store.join(handle)
         key = (xid, branch_id)
-        pending = self._claim_pending(transaction, key, operation)
+        pending = self._claim_pending(transaction, key, operation, run_number)
         row = rules.completed_row(pending, operation, answer)
         transaction.store({key: row}, self.now())
         return row.status is not Status.TRY_PENDING
@@ -329,6 +332,7 @@ class Fence(Generic[HandleT]):
         operation: Operation | str,
         effect: Callable[[HandleT], bytes | Refuse],
         undo: Callable[[HandleT], object] | None = None,
+        run_number: int | None = None,
     ) -> Ok | Refused:
         """Run an effect and complete a PENDING operation, in a new local transaction.
 
@@ -343,7 +347,9 @@ class Fence(Generic[HandleT]):
         Cancel, the effect has written nothing, and `undo` is None.
         """
         key = (xid, branch_id)
-        attempt = partial(self._attempt_completion, key, Operation(operation), undo=undo)
+        attempt = partial(
+            self._attempt_completion, key, Operation(operation), undo=undo, run_number=run_number
+        )
         try:
             return self._retry_aborted(partial(attempt, effect))
         except Refuse as raised:
@@ -358,6 +364,7 @@ class Fence(Generic[HandleT]):
         effect: Callable[[HandleT], bytes | Refuse],
         *,
         undo: Callable[[HandleT], object] | None,
+        run_number: int | None,
         needs_no_cancel: bool = False,
     ) -> Ok | Refused:
         """Claim a pending row, run the effect, and commit the completion: one local transaction.
@@ -368,7 +375,7 @@ class Fence(Generic[HandleT]):
         with running_callbacks(is_async=self.is_async), self.store.begin() as transaction:
             # The fence's row is locked first, as for a call; another order could deadlock.
             try:
-                row = self._claim_pending(transaction, key, operation)
+                row = self._claim_pending(transaction, key, operation, run_number)
             except (CompletionTooEarly, NotPending):
                 # The row is not pending, but a Galera node may have read an outdated version. The
                 # commit then fails with a conflict, and the attempt is retried instead of raising a
@@ -395,7 +402,11 @@ class Fence(Generic[HandleT]):
             return answer
 
     def _claim_pending(
-        self, transaction: LocalTransaction[HandleT], key: Key, operation: Operation
+        self,
+        transaction: LocalTransaction[HandleT],
+        key: Key,
+        operation: Operation,
+        run_number: int | None,
     ) -> Row:
         """Lock and return a row. Raises the errors of `rules.require_pending`."""
         if not is_valid_key(key):
@@ -408,7 +419,7 @@ class Fence(Generic[HandleT]):
         # no status, and `store` deletes the row again if the claim has inserted one.
         ((_, row),) = transaction.claim([IncomingCall(*key, "", Kind.TCC, operation)], self.now())
         transaction.store({key: row}, self.now())
-        return rules.require_pending(key, row, operation)
+        return rules.require_pending(key, row, operation, run_number)
 
     # ------------------------------------------------------------ for the coordinator
 

@@ -146,9 +146,10 @@ class _Fence(Fence[SessionT]):
         operation: Operation | str,
         effect: Callable[[SessionT], bytes | Refuse],
         undo: Callable[[SessionT], object] | None = None,
+        run_number: int | None = None,
     ) -> Ok | Refused:
         """Do the same as `Fence.run_and_complete`, and retry write conflicts for 15 s."""
-        run = partial(super().run_and_complete, xid, branch_id, operation, effect, undo)
+        run = partial(super().run_and_complete, xid, branch_id, operation, effect, undo, run_number)
         return self._after_conflicts(run, COMPLETER, time_limits().lock_ms, lambda: None)
 
     def skip(self, call: IncomingCall, /) -> SkipResult:
@@ -252,9 +253,10 @@ class AsyncMongoFence(_Fence[AsyncClientSession]):
         *,
         ok: object = None,
         refused: str | None = None,
+        run_number: int | None = None,
     ) -> bool:
         """Complete a PENDING operation in the caller's transaction, as `Fence.complete` does."""
-        complete = partial(super().complete, ok=ok, refused=refused)
+        complete = partial(super().complete, ok=ok, refused=refused, run_number=run_number)
         return await greenlet_spawn(complete, handle, xid, branch_id, operation)
 
 

@@ -4,6 +4,7 @@ All functions here are pure. `Fence.apply_once` applies them while a local trans
 the row: first `resolve`, and then `transition_after_handler` if the handler has run.
 """
 
+import re
 from enum import Enum, StrEnum
 from typing import Final, NamedTuple
 
@@ -88,8 +89,9 @@ class Row(NamedTuple):
     # TRY_PENDING: no Cancel will follow, so a completer that declines the Try must undo its writes
     # itself.
     no_cancel: bool = False
-    # TRIED: a completer has refused the Confirm or Cancel, whose handler therefore runs again.
-    runs_again: bool = False
+    # A completer that refuses a Confirm, Cancel or Deliver makes its handler run again. This counts
+    # those runs: the pending one, or in TRIED the next one. In REFUSED, the refusal has the number.
+    run_number: int = 1
     # TRIED: what the Try has changed, so that its Confirm or Cancel can apply to exactly that.
     # Empty if the handler records nothing.
     effect: str = ""
@@ -125,6 +127,13 @@ class Claim(NamedTuple):
     def generated(self) -> str:
         """The generated values of the branch: the stored ones, or else those of this call."""
         return (self.row.generated if self.row else "") or self.call.generated
+
+    @property
+    def run_number(self) -> int:
+        """The number of the run to which the handler's next invocation belongs."""
+        if self.row and self.row.refusal:
+            return _run_of(self.row.refusal.reason)
+        return self.row.run_number if self.row else 1
 
 
 class Rerun(Enum):
@@ -229,7 +238,10 @@ WITH_RESULT = frozenset({Operation.TRY, Operation.DELIVER})
 # The SQL routines read and write the same texts.
 _FAILED_RESULT = b"failed"
 _NO_CANCEL_REASON = "no cancel"
+# The reason for the second run of an operation. Later runs add their number.
 _RUNS_AGAIN_REASON = "runs again"
+_RUNS_AGAIN = re.compile(rf"{_RUNS_AGAIN_REASON}(?: ([0-9]{{1,9}}))?")
+_WITH_RUNS = (Status.TRIED, Status.CONFIRM_PENDING, Status.CANCEL_PENDING, Status.DELIVER_PENDING)
 # Precedes the reason of a declined Try; by the value of `Refused.failed`.
 _DECLINED_PREFIX = {False: "refused: ", True: "failed: "}
 # Precedes the effect of a Try. The routines ignore such a reason.
@@ -257,8 +269,8 @@ def encode_row(row: Row) -> RowColumns:
         reason = _DECLINED_PREFIX[row.declined.failed] + text
     elif row.no_cancel:
         reason = _NO_CANCEL_REASON
-    elif row.runs_again:
-        reason = _RUNS_AGAIN_REASON
+    elif row.run_number > 1:
+        reason = _reason_of_run(row.run_number)
     elif row.effect:
         reason = EFFECT_PREFIX + row.effect
     elif row.skipped_from:
@@ -280,8 +292,8 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
         return row._replace(skipped_from=reason.removeprefix(SKIPPED_PREFIX))
     if reason.startswith(_RUNNING_PREFIX) and row.status in PENDING_STATUS.values():
         return Row(action, kind, row.status, result, is_running=True)
-    if row.status is Status.TRIED and reason == _RUNS_AGAIN_REASON:
-        return row._replace(runs_again=True)
+    if reason.startswith(_RUNS_AGAIN_REASON) and row.status in _WITH_RUNS:
+        return row._replace(run_number=_run_of(reason))
     if row.status is Status.TRIED and reason.startswith(EFFECT_PREFIX):
         return row._replace(effect=reason.removeprefix(EFFECT_PREFIX))
     if row.status is Status.TRY_PENDING:
@@ -290,6 +302,15 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
                 return row._replace(declined=Refused(reason.removeprefix(prefix), failed))
         return row._replace(no_cancel=reason == _NO_CANCEL_REASON)
     return row
+
+
+def _run_of(reason: str) -> int:
+    found = _RUNS_AGAIN.fullmatch(reason)
+    return int(found[1] or 2) if found else 1
+
+
+def _reason_of_run(number: int) -> str:
+    return _RUNS_AGAIN_REASON if number == 2 else f"{_RUNS_AGAIN_REASON} {number}"
 
 
 def to_fence_row(key: Key, row: Row, now_us: int, not_after_us: int = 0) -> FenceRow:
@@ -342,7 +363,8 @@ def running_row(call: IncomingCall, row: Row | None = None) -> Row:
     The status is a pending one, so that a reader that ignores the mark still finds no success.
     """
     status = PENDING_STATUS[call.operation]
-    return Row(call.action, str(call.kind), status, row.result if row else b"", is_running=True)
+    result, generated = (row.result, row.generated) if row else (b"", "")
+    return Row(call.action, str(call.kind), status, result, is_running=True, generated=generated)
 
 
 def transition_after_handler(claim: Claim, result: HandlerResult) -> Transition:
@@ -357,6 +379,7 @@ def transition_after_handler(claim: Claim, result: HandlerResult) -> Transition:
         return Transition(Ok(kept), _changed(row, DONE_STATUS[call.operation], kept, call.effect))
     if isinstance(result, PendingType):
         pending = _changed(row, PENDING_STATUS[call.operation])
+        pending = pending._replace(run_number=claim.run_number)
         return Transition(Pending(), pending._replace(no_cancel=is_try and call.no_cancel))
     if isinstance(result, Refuse):
         refused = Refused(result.reason, result.failed)
@@ -478,8 +501,10 @@ def skip(claim: Claim) -> tuple[SkipResult, Row]:
 # ---------------------------------------------------------------- completions
 
 
-def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
-    """Return the row of an operation that can be completed.
+def require_pending(
+    key: Key, row: Row | None, operation: Operation, run_number: int | None = None
+) -> Row:
+    """Return the row of an operation that can be completed, by default in any of its runs.
 
     Raises ParticipantError after an early commit, and CompletionTooEarly or a subclass of
     NotPending for any other row.
@@ -498,9 +523,14 @@ def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
             f"{subject} cannot be completed, because an operator has skipped the branch; do not "
             "apply its effect"
         )
-    if row.refusal or row.declined or (row.runs_again and operation is not Operation.TRY):
+    runs_again = row.status is Status.TRIED and row.run_number > 1
+    if row.refusal or row.declined or (runs_again and operation is not Operation.TRY):
         raise AlreadyCompleted(f"{subject} is already refused")
     match RESOLUTIONS.get((operation, row.status)):
+        case Resolution.PENDING if run_number is not None and run_number < row.run_number:
+            raise AlreadyCompleted(
+                f"run {run_number} of {subject} is already refused; run {row.run_number} is pending"
+            )
         case Resolution.PENDING:
             return row
         case Resolution.ALREADY_CANCELLED:
@@ -529,7 +559,7 @@ def completed_row(
     if operation is Operation.TRY:
         return _refused_row(row, answer)
     # The coordinator retries the other operations, so the row lets their handlers run again. It
-    # also shows the refusal, so that a duplicate completion cannot refuse that next run.
+    # also counts the runs, so that a late completion of this run cannot end the next one.
     if operation is Operation.DELIVER:
-        return _refused_row(row, Refused(""))
-    return _changed(row, Status.TRIED)._replace(runs_again=True)
+        return _refused_row(row, Refused(_reason_of_run(row.run_number + 1)))
+    return _changed(row, Status.TRIED)._replace(run_number=row.run_number + 1)

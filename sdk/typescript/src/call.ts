@@ -13,6 +13,12 @@ export interface Key {
   operation: Operation;
   /** With several databases, the name of the branch's database. */
   database?: string;
+  /**
+   * 1 in the handler of a Confirm, Cancel or Deliver, and one more after each completion as refused.
+   * It keeps a late completion of a refused run from ending the next run. Without it, a completion
+   * ends any run.
+   */
+  runNumber?: number;
 }
 
 /** A call of the coordinator, with a payload of type P. */

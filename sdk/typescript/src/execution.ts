@@ -150,6 +150,7 @@ export class Execution<C> {
     const argument = {
       ...call,
       ...this.request.takeInputs(),
+      runNumber: await this.#runNumber(session),
       tryResult,
       afterTransaction: callbacks.add,
     };
@@ -190,6 +191,12 @@ export class Execution<C> {
     return ofTry ? { ...first, payload: withGenerated(first.payload, ofTry) } : first;
   }
 
+  async #runNumber(session: Session<C>): Promise<number | undefined> {
+    const { operation, attempt } = this.request.call;
+    if (operation === "try") return undefined;
+    return attempt === 1 ? 1 : Number(await session.call("trypact_run_number", this.#call));
+  }
+
   async #store(session: Session<C>, result: unknown): Promise<string | null> {
     const { xid, branchId, operation } = this.request.call;
     const isTry = operation === "try";
@@ -215,13 +222,14 @@ export async function complete<C>(
   result: unknown,
   effect?: (db: C) => Promise<unknown>,
 ): Promise<object> {
+  const { xid, branchId, operation, runNumber } = key;
   const answer = answerOf(result);
   const finish = async (session: Session<C>) => {
     // The routine decodes a reason, so the escapes of a character set must be part of its text.
     const refused = result instanceof Refuse ? await session.storable(result.reason) : undefined;
     if ("ok" in answer) checkResultSize(await session.storable(stringifyResult(answer.ok)));
     const json = stringifyResult({ ...answer, refused });
-    return session.call("trypact_finish", key.xid, key.branchId, key.operation, json);
+    return session.call("trypact_finish_run", xid, branchId, operation, json, `${runNumber ?? ""}`);
   };
   await fence.transact(key, async (session) => {
     const outcome = await finish(session);
@@ -229,12 +237,14 @@ export async function complete<C>(
     if (Failure) throw new Failure();
     if (outcome !== "completed") return;
     if (!effect) {
-      if (result instanceof Refuse && key.operation === "try") throw new TypeError(NOT_UNDONE);
+      if (result instanceof Refuse && operation === "try") throw new TypeError(NOT_UNDONE);
       return;
     }
+    await session.call("trypact_begin_effect", xid, branchId, operation);
     const interruptions = new Interruptions(session);
     rejectFalse(await fence.lend(session, effect, interruptions.note), STAYS_PENDING);
     await interruptions.check();
+    await session.call("trypact_end_effect", xid, branchId);
   });
   if (!fence.isPool) await fence.checkCommit(key, finish);
   return answer;

@@ -65,6 +65,7 @@ async function work(db: any, call: Call<ReturnType<typeof order>>) {
   if (then === "misuse") Buffer.from("", "a private text\n    at private.js:1:1" as "hex");
   if (then === "crash") throw undefined;
   if (then === "later") throw new RetryLater({ delayMs: 1000 });
+  if (then === "pend with its run") return write(db, call, call.runNumber!).then(() => PENDING);
   if (then === "sleep") await setTimeout(600);
   if (then === "expire") return new Reserved(result, new Date(Date.now() + 1000));
   return then === "pend" ? PENDING : then === "false" ? false : result;
@@ -230,12 +231,14 @@ const bank = new Participant(databases, {
 serve(bank, "bank.debit", work, order);
 bank.localPivot("bank.save", { try: save });
 
-async function control(path: string, { name, url, tenant, xid, operation, refuse, undo }: any) {
+async function control(path: string, query: any) {
+  const { name, url, tenant, xid, operation, run, refuse, undo, sql } = query;
   if (path === "/add") databases.set(name, open(url, 2));
   else if (path === "/move") moved.set(tenant, name);
   else {
-    const key = { xid, branchId: "work", operation };
-    await library.complete(key, refuse && new Refuse(refuse), undo && (async () => {}));
+    const key = { xid, branchId: "work", operation, runNumber: run };
+    const effect = sql ? (db: any) => db.query(sql) : undo && (async () => {});
+    await library.complete(key, refuse && new Refuse(refuse), effect);
   }
   return null;
 }

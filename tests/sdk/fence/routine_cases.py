@@ -31,7 +31,7 @@ Connect = Callable[..., Session]
 # In the hour that the time zone of the MySQL servers repeats at the end of summer time.
 FUTURE_US = 4_096_574_999_123_456
 TOO_LATE = '{"error": "try_too_late"}'
-RUNS_AGAIN = ("TRIED", "runs again")
+FINAL = ("CONFIRMED", "CANCELLED", "DELIVERED")
 LEVELS = ("READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
 
 
@@ -95,6 +95,10 @@ STATES = [
     *((str(status), b"", "") for status in Status),
     *(("TRY_PENDING", b"", why) for why in ("no cancel", "refused: ", 'failed: no: "ü😀"')),
     ("TRIED", b"7", "runs again"),
+    ("TRIED", b"7", "runs again 10"),
+    ("REFUSED", b"", "runs again 3"),
+    *((status, b"", 'runs again 3\x1f{"id": 1}') for status in ("TRIED", "CONFIRM_PENDING")),
+    *((status, b"", "runs again") for status in ("CANCEL_PENDING", "DELIVER_PENDING")),
     *((status, b'{"n": 1}', "") for status in ("TRIED", "CONFIRMED", "CANCELLED", "DELIVERED")),
     ("TRIED", encode_result(b"1", FUTURE_US, is_coordinator_time=True), ""),
     ("TRIED", encode_result(b"", FUTURE_US), ""),
@@ -137,7 +141,7 @@ def rows_of(session: Session, xid: str) -> list[tuple[Any, ...]]:
     return [
         row
         if row[3] in ("TRY_PENDING", "REFUSED")
-        or row[3:6:2] == RUNS_AGAIN
+        or (row[5].startswith("runs again") and row[3] not in FINAL)
         or row[5].startswith("skipped")
         else row[:5] + row[6:]
         for row in session.rows(xid)
@@ -173,6 +177,8 @@ def through_python(fence: SqlAlchemyFence, call: IncomingCall, outcome: Any) -> 
 def body_of(call: IncomingCall) -> str:
     not_after = instant(call.not_after_us) if call.not_after_us else None
     fields = {"action": call.action, "kind": call.kind, "no_cancel": call.no_cancel}
+    # The routines begin to count the runs anew at a first attempt.
+    fields["attempt"] = 2
     return body(call.operation, call.xid, not_after=not_after, **fields)
 
 

@@ -107,6 +107,23 @@ def test_repeated_refusal_is_not_too_early_for_an_operation_that_runs_again(shop
                 shop.fence.run_and_complete(operation, "b", operation, refuse)
 
 
+def test_late_completion_does_not_end_the_next_run(shop: Shop) -> None:
+    for operation in ("confirm", "cancel", "deliver"):
+        complete = partial(shop.fence.run_and_complete, operation, "b", operation)
+        if operation != "deliver":
+            shop.run("try", lambda handle: b"", xid=operation)
+        for run in (1, 2, 3):
+            assert shop.run(operation, pending, xid=operation) == Pending()
+            for earlier in range(1, run):
+                with pytest.raises(AlreadyCompleted, match=f"run {run} is pending"):
+                    complete(shop.move_deliver, None, earlier)
+            assert complete(lambda handle: Refuse("no"), None, run) == Refused("no")
+        shop.run(operation, pending, xid=operation)
+        # A completion without a number ends any run.
+        assert complete(lambda handle: b"") == Ok()
+    assert shop.ran == []
+
+
 def test_completion_rolls_back_when_effect_fails(shop: Shop) -> None:
     def fail(handle: Any) -> bytes:
         shop.store.change(handle, sold=1)

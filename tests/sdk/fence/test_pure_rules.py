@@ -138,7 +138,8 @@ def test_done_and_pending_status_belong_to_their_operation() -> None:
     ("status", "result", "reason", "fields"),
     [
         (Status.TRIED, b"7", "", {"result": b"7"}),
-        (Status.TRIED, b"7", "runs again", {"result": b"7", "runs_again": True}),
+        (Status.TRIED, b"7", "runs again", {"result": b"7", "run_number": 2}),
+        (Status.CANCEL_PENDING, b"", "runs again 3", {"run_number": 3}),
         (Status.REFUSED, b"", "runs again", {"refusal": Refused("runs again")}),
         (Status.REFUSED, b"failed", "why", {"result": b"failed", "refusal": Refused("why", True)}),
         (Status.TRY_PENDING, b"", "", {}),

@@ -122,7 +122,7 @@ def test_finish_writes_as_the_python_fence(session: Session, fence: SqlAlchemyFe
         CancelledBeforeCompletion: "cancelled",
     }
     answers: list[dict[str, Any]] = [{"ok": None}, {"ok": {"a": [1]}}, {"refused": 'no "ü😀"'}]
-    for state, operation in itertools.product(STATES[:14], Operation):
+    for state, operation in itertools.product(STATES[:20], Operation):
         for answer in answers:
             one, other, case = next(xids), next(xids), (state, operation, answer)
             store(session, state, one, other)
@@ -524,7 +524,11 @@ def test_goose_format_encloses_each_routine(dialect: str) -> None:
     outside = re.sub(r"(?s)-- \+goose StatementBegin.*?-- \+goose StatementEnd", "", annotated)
 
     assert re.sub(r"-- \+goose .*\n", "", annotated) == routines.script(dialect, "plain")
-    assert set(re.findall(r"(?m)^[A-Z]+ [A-Z]*", outside)) <= {"CREATE TABLE", "DROP PROCEDURE"}
+    assert set(re.findall(r"(?m)^[A-Z]+ [A-Z]*", outside)) <= {
+        "CREATE TABLE",
+        "DROP PROCEDURE",
+        "DROP FUNCTION",
+    }
 
 
 def test_walk_through_of_the_guide_gives_its_answers(postgres_url: str) -> None:

@@ -2,6 +2,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"encoding/hex"
@@ -16,6 +17,7 @@ import (
 	"os"
 	"os/signal"
 	"regexp"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -82,6 +84,8 @@ func work(tx *sql.Tx, call trypact.Call[order]) (any, error) {
 		time.Sleep(600 * time.Millisecond)
 	case "false":
 		return false, nil
+	case "pend with its run":
+		return nil, cmp.Or(write(tx, call.Key, int64(call.RunNumber)), trypact.ErrPending)
 	case "pend":
 		return nil, trypact.ErrPending
 	case "expire":
@@ -332,6 +336,7 @@ func serveLibrary(library *trypact.Participant[*sql.Tx]) {
 	http.HandleFunc("/complete", func(w http.ResponseWriter, r *http.Request) {
 		operation := trypact.Operation(r.FormValue("operation"))
 		key := trypact.Key{Xid: r.FormValue("xid"), BranchID: "work", Operation: operation}
+		key.RunNumber, _ = strconv.Atoi(r.FormValue("run"))
 		var result any
 		if reason := r.FormValue("refuse"); reason != "" {
 			result = trypact.Refuse(reason)
@@ -339,6 +344,9 @@ func serveLibrary(library *trypact.Participant[*sql.Tx]) {
 		var effect func(*sql.Tx) error
 		if r.FormValue("undo") != "" {
 			effect = func(*sql.Tx) error { return nil }
+		}
+		if statement := r.FormValue("sql"); statement != "" {
+			effect = func(tx *sql.Tx) error { _, err := tx.Exec(statement); return err }
 		}
 		err := library.Complete(r.Context(), key, result, effect)
 		name, isKnown := map[error]string{

@@ -1,5 +1,6 @@
 """Decodes the calls of a service's handler, and encodes its results for the fence."""
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -153,6 +154,8 @@ class BoundHandler:
         call = next(claim.call.decoded, None)
         if call is None or generated != claim.call.generated:
             call = self.argument(claim.call, claim.try_result, generated)
+        if claim.run_number > 1:
+            call = dataclasses.replace(call, run_number=claim.run_number)
         if self.sql and call.operation in WITH_RESULT:
             try:
                 self.sql.check_request(call, self._connection(handle))

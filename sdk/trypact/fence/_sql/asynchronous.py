@@ -77,8 +77,11 @@ class AsyncSqlAlchemyFence(SqlFence[AsyncConnection]):
         *,
         ok: object = None,
         refused: str | None = None,
+        run_number: int | None = None,
     ) -> bool:
         """Complete a PENDING operation in the caller's transaction, as `Fence.complete` does."""
         # In the greenlet, the fence uses the sync form of a connection.
-        complete: Callable[..., bool] = partial(super().complete, ok=ok, refused=refused)
+        complete: Callable[..., bool] = partial(
+            super().complete, ok=ok, refused=refused, run_number=run_number
+        )
         return await handle.run_sync(complete, xid, branch_id, operation)

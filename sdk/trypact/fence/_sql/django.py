@@ -60,7 +60,8 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
         operation: Operation | str,
         effect: Callable[[BaseDatabaseWrapper], bytes | Refuse],
         undo: Callable[[BaseDatabaseWrapper], object] | None = None,
+        run_number: int | None = None,
     ) -> Ok | Refused:
         """Run an effect and complete a PENDING operation, on the calling thread's connection."""
         with in_users_thread():
-            return super().run_and_complete(xid, branch_id, operation, effect, undo)
+            return super().run_and_complete(xid, branch_id, operation, effect, undo, run_number)

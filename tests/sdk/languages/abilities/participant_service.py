@@ -88,6 +88,9 @@ def work(call: Call[Work], connection: sa.Connection) -> object:
             ipaddress.ip_address("a private text")
         case "later":
             raise trypact.RetryLater(1)
+        case "pend with its run":
+            write(call, connection, call.run_number)
+            return trypact.PENDING
         case "sleep":
             block_for(0.6)
     endings = {
@@ -163,12 +166,17 @@ def control(request: Request) -> Response:
         moved[query["tenant"]] = query["name"]
     else:
         completer, key = library.completer(client), (query["xid"], "work", query["operation"])
+        run = int(query["run"]) if "run" in query else None
         try:
-            if "refuse" in query:
+            if "sql" in query:
+                completer.run(
+                    *key, lambda connection: connection.exec_driver_sql(query["sql"]).close()
+                )
+            elif "refuse" in query:
                 undo = (lambda connection: None) if "undo" in query else None
-                completer.refuse(*key, query["refuse"], undo=undo)
+                completer.refuse(*key, query["refuse"], undo=undo, run_number=run)
             else:
-                completer.complete(*key)
+                completer.complete(*key, run_number=run)
         except trypact.TrypactError as error:
             answer = repr(error)
     return Response(json.dumps(answer))

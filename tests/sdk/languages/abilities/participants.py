@@ -31,6 +31,7 @@ The pools of the libraries have four connections, and two for each tenant. These
 with `null`, or with the name of an error:
 
 * `/complete?xid=&operation=` completes the branch `work`, with `&refuse=REASON` as refused.
+  `&run=NUMBER` names its run, and `&sql=STATEMENT` is its effect.
 * `/add?name=&url=` adds or replaces a database of `bank`, without connecting to it.
 * `/move?tenant=&name=` changes the database of a tenant, which otherwise has the tenant's name.
 """
@@ -43,7 +44,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 from tests.sdk.languages import builds, wallet
 from tests.sdk.languages.values import PROCESS_ZONE, TYPES, Fronts
@@ -153,7 +154,7 @@ class Participants:
             self.control("add", name=name, url=self.tenants[name])
 
     def control(self, route: str, **query: str) -> Any:
-        return self.service.get(f"/{route}?{urlencode(query)}")
+        return self.service.get(f"/{route}?{urlencode(query, quote_via=quote)}")
 
     async def cli(self, *arguments: str) -> str:
         """Run `trypact`; return its output, or fail with it."""

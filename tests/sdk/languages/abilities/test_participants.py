@@ -303,6 +303,60 @@ async def test_pending_operation_is_completed_once(
         await running
 
 
+@ability("pending operations", on_mysql=True)
+async def test_late_completion_leaves_the_next_run_pending(
+    library: Participants, client: trypact.Client
+) -> None:
+    async def complete(run: int, **query: str) -> str:
+        key = {"xid": xid, "operation": operation, "run": str(run)}
+        return str(await asyncio.to_thread(library.control, "complete", **key, **query))
+
+    async def has_begun(run: int) -> bool:
+        if run > 1:
+            await cli.run("tx", "retry", xid, server=library.fronts.grpc)
+        return f"{operation} {run}" in library.effects(xid)
+
+    for branch, operation in (tcc, "confirm"), (message, "deliver"):
+        xid = new_xid()
+        pending = branch(WORK, work(on=operation, then="pend with its run"), id="work")
+        await client.execute("scenario", [pending], xid=xid, wait_until="decided")
+        await until(partial(has_begun, 1))
+        for run in (1, 2):
+            assert await complete(run, refuse="FAILED") == "None"
+            await until(partial(has_begun, run + 1))
+            assert "AlreadyCompleted" in await complete(run, refuse="FAILED")
+            assert "AlreadyCompleted" in await complete(run)
+
+        assert await complete(3) == "None"
+        await closed(client, xid)
+
+
+@ability("pending operations", on_mysql=True)
+async def test_commit_of_an_effect_does_not_store_its_completion(
+    library: Participants, client: trypact.Client
+) -> None:
+    xid = new_xid()
+    complete = partial(asyncio.to_thread, library.control, "complete", xid=xid, operation="confirm")
+    pending = tcc(WORK, work(on="confirm", then="pend"))
+    await client.execute("scenario", [pending], xid=xid, wait_until="decided")
+    await until(lambda: library.effects(xid) == CONFIRMED)
+    is_postgresql = library.url.startswith("postgresql")
+    if not is_postgresql:
+        execute(library.url, "CREATE PROCEDURE commits() COMMIT")
+
+    assert await complete(sql="COMMIT" if is_postgresql else "CALL commits()") is not None
+
+    row = f"SELECT status FROM trypact_fence WHERE xid = '{xid}'"
+    assert list(library.query(row)) == [("CONFIRM_PENDING",)]
+    if is_postgresql:
+        assert await complete() is None
+    else:
+        assert "committed early" in await complete()
+        skip = ("tx", "skip-branch", xid, "work", "--reason", "test")
+        assert (await cli.run(*skip, server=library.fronts.grpc)).code == 0
+    await closed(client, xid)
+
+
 # ---------------------------------------------------------------- payloads and results
 
 

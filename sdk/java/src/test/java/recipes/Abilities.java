@@ -142,6 +142,10 @@ public final class Abilities {
       case "sleep" -> Thread.sleep(600);
       case "false" -> call.result(false);
       case "pend" -> call.pending();
+      case "pend with its run" -> {
+        write(call, call.key().runNumber());
+        call.pending();
+      }
       case "expire" -> call.expiresAt(Instant.now().plusSeconds(1));
       default -> {}
     }
@@ -338,8 +342,13 @@ public final class Abilities {
     service.get(
         "complete",
         query -> {
-          var key = new Key(query.get("xid"), "work", Operation.of(query.get("operation")));
-          if (query.containsKey("undo")) {
+          Integer run = query.containsKey("run") ? Integer.valueOf(query.get("run")) : null;
+          var key =
+              new Key(query.get("xid"), "work", Operation.of(query.get("operation")), null, run);
+          if (query.containsKey("sql")) {
+            library.complete(
+                key, null, connection -> !connection.createStatement().execute(query.get("sql")));
+          } else if (query.containsKey("undo")) {
             library.refuse(key, query.get("refuse"), connection -> true);
           } else if (query.containsKey("refuse")) {
             library.refuse(key, query.get("refuse"));

@@ -39,6 +39,8 @@ public final class Call<P> {
   private final Payloads payloads;
   Callbacks callbacks;
   boolean hasBatchHandler;
+  // Null in a Try, and for a batch handler.
+  Integer runNumber;
   private Object result;
   // Null unless a batch handler has set a result.
   private String resultJson;
@@ -125,7 +127,7 @@ public final class Call<P> {
 
   /** Returns the key with which {@link Participant#complete} ends this call if it is pending. */
   public Key key() {
-    return new Key(xid(), branchId(), operation(), database());
+    return new Key(xid(), branchId(), operation(), database(), runNumber);
   }
 
   /**

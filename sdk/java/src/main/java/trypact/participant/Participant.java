@@ -14,6 +14,7 @@ import java.io.IOException;
 import java.io.InputStream;
 import java.net.URI;
 import java.sql.Connection;
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.Arrays;
 import java.util.Collection;
@@ -380,7 +381,8 @@ public final class Participant {
         new Envelope(
             key.xid(), key.branchId(), key.operation(), "", key.database(), Map.of(), false);
     String operation = key.operation().wireName();
-    String[] arguments = {key.xid(), key.branchId(), operation, answer.toString()};
+    String runNumber = Objects.toString(key.runNumber(), "");
+    String[] arguments = {key.xid(), key.branchId(), operation, answer.toString(), runNumber};
     Fence fence = fenceOf(key.database());
     fence.checkRollback(call);
     boolean isDeclined = answer.has("refused") && key.operation() == TRY;
@@ -388,9 +390,9 @@ public final class Participant {
         fence.transact(
             call,
             db -> {
-              String found = Routines.call(db, "finish", arguments);
+              String found = Routines.call(db, "finish_run", arguments);
               if (found.equals("completed") && effect != null) {
-                runEffect(fence, db, effect);
+                runEffect(fence, db, key, effect);
               } else if (found.equals("completed") && isDeclined) {
                 throw new IllegalStateException(NOT_UNDONE);
               }
@@ -403,7 +405,7 @@ public final class Participant {
       default -> {}
     }
     if (!fence.isBuiltIn) {
-      fence.checkCommit(call, "finish", arguments);
+      fence.checkCommit(call, "finish_run", arguments);
     }
     report(key, answer.put("operation", operation));
   }
@@ -421,8 +423,8 @@ public final class Participant {
    * After a deadlock that the effect has caught, MySQL would commit the next statements without the
    * fence.
    */
-  private void runEffect(Fence fence, Connection db, Effect effect) throws Exception {
-    var mark = Routines.mark(db);
+  private void runEffect(Fence fence, Connection db, Key key, Effect effect) throws Exception {
+    Routines.call(db, "begin_effect", key.xid(), key.branchId(), key.operation().wireName());
     var loan = new Loan(db);
     try (loan) {
       if (!effect.run(loan.connection)) {
@@ -432,7 +434,7 @@ public final class Participant {
     }
     loan.interruptions.checkSuccess();
     fence.transactions.flush();
-    Routines.requireUnbroken(db, mark);
+    Routines.call(db, "end_effect", key.xid(), key.branchId());
   }
 
   /** Returns the connection pool of each current database that has one. */
@@ -564,6 +566,15 @@ public final class Participant {
       return error;
     }
 
+    private Integer runNumber(Connection db, Call<?> call) throws SQLException {
+      if (call.operation() == TRY) {
+        return null;
+      }
+      return call.attempt() == 1
+          ? 1
+          : Integer.parseInt(Routines.call(db, "run_number", request.forRoutines()));
+    }
+
     private <P> String fenced(
         Fence fence, Route<P> route, Connection db, LockWait wait, Callbacks callbacks)
         throws Exception {
@@ -580,6 +591,7 @@ public final class Participant {
       var loan = new Loan(db);
       var call = new Call<>(request, payload, loan.connection, client.payloads());
       call.callbacks = callbacks;
+      call.runNumber = runNumber(db, call);
       try (var bound = client.bindHandler(request.traceParent)) {
         try (loan) {
           Objects.requireNonNull(

@@ -31,7 +31,7 @@ final class CharacterSets {
   /** Returns what a routine receives: texts that the connection and the database can store. */
   static String[] arguments(Connection connection, String routine, String[] values)
       throws SQLException {
-    boolean isFinish = routine.equals("finish");
+    boolean isFinish = routine.equals("finish_run");
     String[] sent = new String[values.length];
     for (int i = 0; i < values.length; i++) {
       if (values[i] == null) {
