@@ -7,11 +7,10 @@ import asyncio
 import json
 import re
 import socket
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 import httpx
@@ -21,7 +20,6 @@ from trypact import message, notice, saga, tcc
 from trypact._clock import now_us
 from trypact._protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, SHARED_RESULTS_MAX
 from trypact._protocol.signatures import key_of, signed_headers
-from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Kind, Operation
 from trypact_coordinator.ports import (
@@ -33,10 +31,31 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.transport import fence_wire
 
-from tests.sdk.languages.abilities import local_pivots
+from tests.sdk.languages.abilities import local_pivots, participant_scenarios
 from tests.sdk.languages.abilities.local_pivots import FAILED, GIVEN_UP, SAVED, Pivot
+from tests.sdk.languages.abilities.participant_scenarios import (
+    BOOKING,
+    CANCELLED,
+    CONFIRMED,
+    FIELDS,
+    ID,
+    READ,
+    TABLE,
+    TOOLS,
+    WORK,
+    ability,
+    cancel,
+    check_received,
+    closed,
+    debit,
+    echo,
+    effects_by_tenant,
+    run,
+    stuck_causes,
+    verified,
+    work,
+)
 from tests.sdk.languages.abilities.participants import GRPC, HTTP, Participants, new_xid
-from tests.sdk.languages.abilities.table import read_table
 from tests.sdk.languages.values import cases_for_handlers, check_values
 from tests.support import cli
 from tests.support.call_sequences import StockAction
@@ -55,106 +74,15 @@ from tests.support.waiting import SECONDS_MAX, last_for, until
 
 pytestmark = [pytest.mark.shares_processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
-TestT = TypeVar("TestT", bound=Callable[..., Any])
-TABLE = read_table("Participants")
-TOOLS = {"Go": [pytest.mark.go], "Java": [pytest.mark.maven], "TypeScript": [pytest.mark.node]}
-# tests/sdk/participant/http covers Python's HTTP participant for each commit.
-MARKS = {**TOOLS, GRPC: [], HTTP: [pytest.mark.soak]}
-WORK, READ = "library.work", "library.read"
-CONFIRMED, CANCELLED = ["try 5", "confirm 5"], ["try 5", "cancel 5"]
-_verified: set[str] = set()
-
-
-def ability(name: str, *, on_mysql: bool = False) -> Callable[[TestT], TestT]:
-    """Run a scenario for each "yes" in a row of the table, on PostgreSQL.
-
-    With `on_mysql`, the libraries also run it on MariaDB, and all columns on MySQL.
-    """
-    _verified.add(name)
-    columns = [column for column, has_it in TABLE[name].items() if has_it]
-    cases = [(column, "postgres") for column in columns]
-    if on_mysql:
-        cases += [(column, "mariadb") for column in columns if column in TOOLS]
-        cases += [(column, "mysql") for column in columns]
-    parameters = [
-        pytest.param(case, id="-".join(case).replace(", ", "-"), marks=MARKS[case[0]])
-        for case in cases
-    ]
-    return pytest.mark.parametrize("library", parameters, indirect=True)  # type: ignore[return-value]
-
-
-@pytest.fixture(scope="module")
-def library(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, processes: None
-) -> Iterator[Participants]:
-    column, kind = request.param
-    server = request.getfixturevalue(f"{kind}_server")
-    with ExitStack() as stack:
-        yield Participants(column, kind, server, tmp_path_factory.mktemp("participants"), stack)
-
-
-@pytest.fixture
-async def client(library: Participants) -> AsyncIterator[trypact.Client]:
-    async with trypact.Client(library.fronts.grpc, request_timeout=4 * SECONDS_MAX) as client:
-        yield client
-
-
-@pytest.fixture
-async def python(library: Participants) -> AsyncIterator[None]:
-    """The participant `python`, whose action `echo` returns its payload, or refuses without one."""
-
-    def echo(self: object, call: trypact.Call[Any], connection: Any) -> Any:
-        if not call.request:
-            raise trypact.Refuse("empty")
-        return call.request
-
-    fence = SqlAlchemyFence(engine := sqlite_engine(library.folder / "python.db"))
-    fence.create_tables()
-    participant = trypact.Participant("python", fence=fence)
-    step = {"try_": echo, "cancel": lambda self, call, connection: None}
-    participant.saga("echo", request=bytes)(type("Step", (), step))
-    async with participant.serve(coordinator=library.fronts.grpc) as served:
-        await served.wait_registered()
-        yield
-    engine.dispose()
-
-
-def work(**fields: Any) -> dict[str, Any]:
-    return {"cents": 5, **fields}
-
-
-async def run(client: trypact.Client, *branches: trypact.Branch, **options: Any) -> str:
-    """Run a transaction until it is closed, and return its xid. Raises if it is cancelled."""
-    options = {"xid": new_xid(), "timeout": 4 * SECONDS_MAX, **options}
-    try:
-        await client.execute("scenario", branches, **options)
-    except (trypact.TransactionCancelled, trypact.TransactionFailed):
-        await closed(client, options["xid"])
-        raise
-    return await closed(client, options["xid"])
-
-
-async def closed(client: trypact.Client, xid: str) -> str:
-    async def is_closed() -> bool:
-        return (await client.decision(xid)).closed
-
-    await client.wait(xid)
-    await until(is_closed)
-    return xid
-
-
-async def cancel(client: trypact.Client, action: str, payload: object, **options: Any) -> str:
-    """Make a Try, roll it back, and return the xid when the Cancel has succeeded."""
-    with suppress(InterruptedError):
-        async with client.transaction("scenario", xid=(xid := new_xid())) as tx:
-            await tx.try_(action, payload, **options)
-            raise InterruptedError
-    return await closed(client, xid)
+# Fixtures.
+library = participant_scenarios.library
+client = participant_scenarios.client
+python = participant_scenarios.python
 
 
 @pytest.mark.reads_repository
 def test_each_row_of_the_table_has_a_scenario() -> None:
-    assert _verified == set(TABLE)
+    assert verified == set(TABLE)
     assert all(list(row) == [GRPC, HTTP, *TOOLS] for row in TABLE.values())
 
 
@@ -307,25 +235,25 @@ async def test_pending_operation_is_completed_once(
 async def test_late_completion_leaves_the_next_run_pending(
     library: Participants, client: trypact.Client
 ) -> None:
-    async def complete(run: int, **query: str) -> str:
-        key = {"xid": xid, "operation": operation, "run": str(run)}
+    async def complete(number: int, **query: str) -> str:
+        key = {"xid": xid, "operation": operation, "run": str(number)}
         return str(await asyncio.to_thread(library.control, "complete", **key, **query))
 
-    async def has_begun(run: int) -> bool:
-        if run > 1:
+    async def has_begun(number: int) -> bool:
+        if number > 1:
             await cli.run("tx", "retry", xid, server=library.fronts.grpc)
-        return f"{operation} {run}" in library.effects(xid)
+        return f"{operation} {number}" in library.effects(xid)
 
     for branch, operation in (tcc, "confirm"), (message, "deliver"):
         xid = new_xid()
         pending = branch(WORK, work(on=operation, then="pend with its run"), id="work")
         await client.execute("scenario", [pending], xid=xid, wait_until="decided")
         await until(partial(has_begun, 1))
-        for run in (1, 2):
-            assert await complete(run, refuse="FAILED") == "None"
-            await until(partial(has_begun, run + 1))
-            assert "AlreadyCompleted" in await complete(run, refuse="FAILED")
-            assert "AlreadyCompleted" in await complete(run)
+        for number in (1, 2):
+            assert await complete(number, refuse="FAILED") == "None"
+            await until(partial(has_begun, number + 1))
+            assert "AlreadyCompleted" in await complete(number, refuse="FAILED")
+            assert "AlreadyCompleted" in await complete(number)
 
         assert await complete(3) == "None"
         await closed(client, xid)
@@ -478,25 +406,8 @@ async def test_new_release_uses_defaults_and_never_reads_a_missing_number_as_zer
         assert library.effects(verb) == CANCELLED
 
 
-# A float would round both numbers.
-AMOUNT, ID = "12345678901234567.890", str(2**53 + 1)
-TEXT = '"payload": "metadata": \' \\ \0 \u2028 😀'
 # The SQL routines search a body for the first two names.
 STEPS = ["payload", "metadata", "__proto__", *map(str, range(SHARED_RESULTS_MAX - 3))]
-FIELDS = f'"amount":{AMOUNT},"id":{ID},"text":{json.dumps(TEXT)}'
-BOOKING = f"{{{FIELDS}}}"
-
-
-def echo(step: str, result: str = BOOKING, *, is_shared: bool = True) -> trypact.Branch:
-    return saga("python.echo", result.encode(), id=step, share_result=is_shared)
-
-
-def check_received(library: Participants, xid: str, steps: list[str], *operations: str) -> None:
-    """Require that these operations, and no others, have read the result of each step."""
-    values = (AMOUNT, ID, TEXT.encode().hex())
-    expected = [(xid, operation, step, *values) for operation in operations for step in steps]
-    rows = library.query(f"SELECT * FROM received WHERE xid = '{xid}'")
-    assert sorted(tuple(map(str, row)) for row in rows) == sorted(expected)
 
 
 @ability("results of earlier steps")
@@ -626,22 +537,6 @@ async def test_participant_continues_when_its_connections_are_lost(
     xid = await run(client, tcc(WORK, lose), timeout=SECONDS_MAX)
 
     assert library.effects(xid) == CONFIRMED
-
-
-async def stuck_causes(library: Participants, transactions: int) -> list[Any]:
-    """Return the rows of `trypact tx causes` when so many transactions are stuck.
-
-    They may not stay stuck, because the first check of a fixed URL retries its branches.
-    """
-    causes: list[Any] = []
-
-    async def are_stuck() -> bool:
-        shown = await cli.run("tx", "causes", "-o", "json", server=library.fronts.grpc)
-        causes[:] = json.loads(shown.out)
-        return sum(int(cause["transactions"]) for cause in causes) == transactions
-
-    await until(are_stuck, period_s=0.1)
-    return causes
 
 
 @ability("the class of an exception separates the causes of stuck transactions", on_mysql=True)
@@ -842,14 +737,6 @@ async def test_participant_is_called_while_its_secret_is_rotated(
 # ---------------------------------------------------------------- tenants
 
 TENANT_A = {"tenant": "a"}
-
-
-async def debit(client: trypact.Client, tenant: str, **options: Any) -> str:
-    return await run(client, tcc("bank.debit", work()), metadata={"tenant": tenant}, **options)
-
-
-def effects_by_tenant(library: Participants, xid: str) -> dict[str, list[str]]:
-    return {name: found for name in library.tenants if (found := library.effects(xid, name))}
 
 
 @ability("a database for each tenant")
