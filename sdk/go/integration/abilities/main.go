@@ -243,6 +243,25 @@ func withGenerated(tx *sql.Tx, call trypact.Call[generated]) (any, error) {
 	return nil, err
 }
 
+func serveGeneratedBatch(p *trypact.Participant[*sql.Tx]) {
+	writeAll := func(_ context.Context, tx *sql.Tx, calls []trypact.Call[generated]) error {
+		for _, call := range calls {
+			if _, err := withGenerated(tx, call); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	try := func(ctx context.Context, tx *sql.Tx, calls []trypact.Call[generated]) ([]trypact.Answer, error) {
+		var answers []trypact.Answer
+		for _, call := range calls {
+			answers = append(answers, trypact.Accepted(call, nil))
+		}
+		return answers, writeAll(ctx, tx, calls)
+	}
+	trypact.BatchSaga(p, "library.generated_batch", try, writeAll)
+}
+
 type renamed struct{ Amount int64 }
 
 func withAmount(tx *sql.Tx, call trypact.Call[renamed]) (any, error) {
@@ -313,6 +332,7 @@ func newLibrary(secret string) *trypact.Participant[*sql.Tx] {
 	serve(library, "library.store_local", store[string])
 	serve(library, "library.store_result", storeResult)
 	serve(library, "library.generated", withGenerated)
+	serveGeneratedBatch(library)
 	serve(library, "library.read", read)
 	serve(library, "library.initiate", initiate)
 	serve(library, "library.place", place)

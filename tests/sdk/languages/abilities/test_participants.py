@@ -67,7 +67,7 @@ from tests.support.language_services import (
     install_fence,
 )
 from tests.support.repository import ROOT
-from tests.support.routines import skip_body
+from tests.support.routines import body, skip_body
 from tests.support.servers.process import free_port
 from tests.support.servers.proxy import Cut
 from tests.support.waiting import SECONDS_MAX, last_for, until
@@ -322,6 +322,21 @@ async def test_confirm_and_cancel_get_the_values_that_were_generated_for_the_try
     values = [{effect.split()[1] for effect in effects} for effects in branches]
     assert list(map(len, values)) == [1] * 5
     assert len(set.union(*values)) == 5
+    if library.column in ("Go", "Java"):
+        await asyncio.to_thread(check_generated_values_of_a_batch, library)
+
+
+def check_generated_values_of_a_batch(library):
+    action = StockAction(library.target, "library.generated_batch", library.url)
+    xids = [new_xid(), new_xid()]
+    for operation in "try", "cancel":
+        calls = [body(operation, xid, "{}", action=action.name, kind="saga") for xid in xids]
+        records = action.post("".join(f"\x1e{call}\n" for call in calls))["text"].split("\x1e")[1:]
+        for call, record in zip(calls, records, strict=True):
+            assert (json.loads(record) or action.post(call)) == {"ok": None}
+    for xid in xids:
+        tried, cancelled = library.effects(xid)
+        assert tried.split()[1] == cancelled.split()[1]
 
 
 @ability("values arrive exactly or are refused", on_mysql=True)
