@@ -1,5 +1,6 @@
 """Calls of one branch on two Galera nodes: at the same time, and while one node lags."""
 
+import json
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +14,7 @@ import pytest
 from sqlalchemy import URL, Engine, create_engine, event, make_url
 from trypact._call import PENDING, IncomingCall, Ok, Refused
 from trypact._database import time_limits
+from trypact._database.adapters.join import transaction_of
 from trypact._enums import Kind, Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence
@@ -30,7 +32,10 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 pytestmark = [pytest.mark.mariadb, pytest.mark.galera]
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
-_RUNNING = "SELECT info FROM information_schema.processlist"
+_WAITING = (
+    "SELECT 1 FROM information_schema.processlist"
+    " WHERE command = 'Query' AND db IS NOT NULL AND time_ms > 200"
+)
 
 
 class Node(SqlAlchemyStock):
@@ -155,8 +160,8 @@ class Lag:
         self._first.execute(f"CREATE TABLE {self._table} (n int PRIMARY KEY)")
         self._second.catch_up()
 
-    def run(self, first: Callable[[], object], second: Callable[[], Any], waits_in: str) -> Any:
-        """Call `first`, then `second` until it ends or sends `waits_in`, while the node lags."""
+    def run(self, first: Callable[[], object], second: Callable[[], Any]) -> Any:
+        """Call `first`, then `second` while the node lags, until it ends or waits."""
         self._second.catch_up()
         with ThreadPoolExecutor(1) as thread, self._second.connect() as blocker:
             # Galera would end the locks of a session that it replicates.
@@ -165,8 +170,7 @@ class Lag:
             self._first.execute(f"INSERT INTO {self._table} VALUES (1)")
             first()
             result = thread.submit(second)
-            running = partial(self._second.execute, _RUNNING)
-            wait_until(lambda: result.done() or (waits_in,) in running())
+            wait_until(lambda: result.done() or self._second.execute(_WAITING))
         return result.result()
 
 
@@ -197,7 +201,7 @@ def test_fence_confirms_a_try_that_its_galera_node_has_not_applied(
 ) -> None:
     first, lagging = first_and_lagging
 
-    assert lag.run(partial(first.run, "try"), partial(lagging.run, "confirm"), "COMMIT") == Ok()
+    assert lag.run(partial(first.run, "try"), partial(lagging.run, "confirm")) == Ok()
     assert lagging.try_results == [b"result of run 1"]
     assert first.stock == (8, 0, 2)
 
@@ -212,7 +216,7 @@ def test_batch_confirms_a_try_that_its_galera_node_has_not_applied(
         neighbour("y", lambda _: b""),
     ]
 
-    answers = lag.run(partial(first.run, "try"), partial(lagging.run_many, calls), "COMMIT")
+    answers = lag.run(partial(first.run, "try"), partial(lagging.run_many, calls))
 
     assert answers == [Ok(), Ok()]
     assert first.stock == (8, 0, 2)
@@ -225,7 +229,7 @@ def test_fence_confirms_a_try_whose_completion_its_galera_node_has_not_applied(
     first.run("try", lambda handle: PENDING)
     complete = partial(first.fence.run_and_complete, "x", "b", "try", first.move_try)
 
-    assert lag.run(complete, partial(lagging.run, "confirm"), "COMMIT") == Ok()
+    assert lag.run(complete, partial(lagging.run, "confirm")) == Ok()
     assert first.stock == (8, 0, 2)
 
 
@@ -235,7 +239,7 @@ def test_fence_completes_a_try_that_its_galera_node_has_not_applied(
     first, lagging = first_and_lagging
     complete = partial(lagging.fence.run_and_complete, "x", "b", "try", lagging.move_try)
 
-    assert isinstance(lag.run(lambda: first.run("try", lambda _: PENDING), complete, "COMMIT"), Ok)
+    assert isinstance(lag.run(lambda: first.run("try", lambda _: PENDING), complete), Ok)
     assert (first.status, first.stock) == ("TRIED", (8, 2, 0))
 
 
@@ -245,21 +249,25 @@ def test_fence_inspects_rows_that_its_galera_node_has_not_applied(
     first, lagging = first_and_lagging
     inspect = partial(lagging.fence.inspect, InspectQuery("inventory", [("x", "b")]))
 
-    page = lag.run(partial(first.run, "try"), inspect, "SELECT 1")
+    page = lag.run(partial(first.run, "try"), inspect)
 
     assert [row.status for row in page.rows] == ["TRIED"]
 
 
-def test_fence_warns_once_of_a_galera_node_whose_reads_do_not_wait(
-    first_and_lagging: tuple[Shop, Shop], caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    "first_and_lagging", ["mariadb", "mariadb+asyncmy", "django mariadb"], indirect=True
+)
+def test_handler_reads_the_writes_of_another_branch_that_its_galera_node_has_not_applied(
+    lag: Lag, first_and_lagging: tuple[Shop, Shop]
 ) -> None:
-    for shop in first_and_lagging:
-        shop.run("try")
-        shop.engine.dispose()
-        shop.run("try")
+    first, lagging = first_and_lagging
 
-    records = [*caplog.get_records("setup"), *caplog.records]
-    assert sum("set wsrep_sync_wait" in record.message for record in records) == 1
+    def read(handle: Any) -> bytes:
+        return b"%d" % transaction_of(handle).send("SELECT frozen FROM stock").rows[0][0]
+
+    answer = lag.run(partial(first.run, "try"), partial(lagging.run, "try", read, xid="y"))
+
+    assert answer == Ok(b"2")
 
 
 def test_routines_give_no_outdated_answer_on_a_galera_node_that_lags(lag: Lag) -> None:
@@ -269,14 +277,18 @@ def test_routines_give_no_outdated_answer_on_a_galera_node_that_lags(lag: Lag) -
             session.execute("SET wsrep_on = 0")
             session.install()
             session.execute("SET wsrep_on = 1")
-        confirm = partial(lagging.answer, body("confirm"))
-        with pytest.raises(pymysql.OperationalError, match="Deadlock"):
-            lag.run(partial(first.answer, body("try")), confirm, "COMMIT")
-        assert first.status() == "TRIED"
-
         query = FenceQuery("inventory", (("x", "b"),))
-        with pytest.raises(pymysql.OperationalError, match="set wsrep_sync_wait = 1"):
-            lagging.request(query)
-        lagging.execute("SET wsrep_sync_wait = 1")
+        with pytest.raises(pymysql.OperationalError, match=r"1213.*wsrep_sync_wait"):
+            lagging.answer(body("try", "y"))
+
+        def read_status() -> tuple[str, str]:
+            ((status,),) = lagging.execute("SELECT MAX(status) FROM trypact_fence WHERE xid = 'x'")
+            return "ok", f'"{status}"'
+
+        answer = lag.run(
+            partial(first.answer, body("try")),
+            partial(lagging.answer, body("try", "y"), read_status),
+        )
+        assert json.loads(answer) == {"ok": "TRIED"}
         assert len(lagging.request(query).rows) == 1
-        assert confirm() == OK
+        assert lagging.answer(body("confirm")) == OK

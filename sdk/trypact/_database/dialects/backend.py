@@ -66,7 +66,7 @@ class Backend:
     converted_types: tuple[type, ...] = ()
 
     def examine(self, send: Send, warn: Callable[[str], None]) -> int:
-        """Check a new connection. Return its process id if that reveals a pooler, else 0."""
+        """Check and set up a new connection. Return its process id to reveal a pooler, or 0."""
         return 0
 
     def limited_session(
@@ -98,9 +98,6 @@ class Backend:
     def probing_write(self, send: Send) -> AbstractContextManager[None]:
         """Surround a read followed by a write of no row, which must not wait for other writers."""
         return nullcontext()
-
-    def await_replication(self, send: Send) -> None:
-        """Wait until this server has applied all commits of other servers that accept writes."""
 
     def count_writes(self, send: Send) -> int | None:
         """Return a number that changes when the open transaction writes a row.

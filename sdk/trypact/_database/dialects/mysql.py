@@ -24,7 +24,10 @@ _LIMIT = """SET @trypact_idle = @@wait_timeout, @trypact_lock = @@innodb_lock_wa
     innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, {lock_s}) AS UNSIGNED)"""
 _RESTORE = """SET wait_timeout = @trypact_idle, innodb_lock_wait_timeout = @trypact_lock,
     @trypact_idle = NULL, @trypact_lock = NULL"""
-_SETTINGS = "SHOW VARIABLES WHERE Variable_name IN ('wsrep_on', 'wsrep_sync_wait', 'sql_mode')"
+_SETTINGS = "SHOW VARIABLES WHERE Variable_name IN ('wsrep_on', 'sql_mode')"
+# By default, a node of Galera reads rows that lack the latest commits of other nodes. It can wait
+# for them only at the first statement of a transaction, which may be a read or a write.
+_AWAIT_OTHER_NODES = "SET wsrep_sync_wait = @@wsrep_sync_wait | 7"
 # MySQL, unlike MariaDB, also counts the internal temporary tables of a query, as for GROUP BY.
 _WRITES = """SHOW SESSION STATUS
     WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')"""
@@ -56,11 +59,8 @@ class MySql(Backend):
                 "its column, and a Cancel returns a different amount; add STRICT_TRANS_TABLES to "
                 "it"
             )
-        if settings.get("wsrep_on") == "ON" and not int(settings["wsrep_sync_wait"]) & 1:
-            warn(
-                "this Galera node can return stale rows; set wsrep_sync_wait = 1 unless all "
-                "instances use the same node"
-            )
+        if settings.get("wsrep_on") == "ON":
+            send(_AWAIT_OTHER_NODES)
         return 0
 
     def count_writes(self, send: Send) -> int | None:
@@ -96,14 +96,6 @@ class MySql(Backend):
         # The lowest bit shows a transaction that a listener has begun.
         has_begun = getattr(driver, "server_status", 0) & 1
         return not has_begun and bool(getattr(driver, "get_autocommit", bool)())
-
-    def await_replication(self, send: Send) -> None:
-        if dict(send(_SETTINGS).rows).get("wsrep_on") == "ON":
-            send("SET @trypact_sync_wait = @@wsrep_sync_wait, wsrep_sync_wait = 1")
-            try:
-                send("SELECT 1")
-            finally:
-                send("SET wsrep_sync_wait = @trypact_sync_wait")
 
     def upsert(self, table: Table, updated_at: ColumnElement[int]) -> Insert:
         return insert(table).on_duplicate_key_update(updated_at=updated_at)

@@ -125,7 +125,6 @@ class FenceTable(Generic[HandleT]):
 
     def find_rows(self, query: InspectQuery) -> FoundRows:
         with self.transaction(time_limits(), read_only=True, read_committed=True) as transaction:
-            transaction.backend.await_replication(transaction.send)
             if transaction.backend.has_server:
                 transaction.execute(self.sql.require_primary, {})
             changed, cursor = ([], "") if query.branches else self._changed(transaction, query)
