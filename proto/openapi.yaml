@@ -892,6 +892,9 @@ components:
         no_cancel:
           type: boolean
           description: For the Try of a pivot or of a step after it, which no Cancel can follow.
+        follows_pivot:
+          type: boolean
+          description: For the Try of a step after the pivot, whose refusal cannot cancel anything.
         database: {$ref: "#/components/schemas/Database"}
         fence_id: {$ref: "#/components/schemas/ExpectedFence"}
         replay:

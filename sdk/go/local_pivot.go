@@ -57,9 +57,11 @@ func (e *execution[Tx]) isLocalPivot() bool {
 	return e.participant.localPivots[routeOf(e.call.Envelope)]
 }
 
-// mayGiveUp reports whether a failure may become a stored refusal. That excludes a replay, whose
-// transaction is already confirmed.
-func (e *execution[Tx]) mayGiveUp() bool { return e.isLocalPivot() && e.call.isOrdinary() }
+// mayGiveUp reports whether a failure may become a stored refusal. That excludes a replay and a
+// step after another pivot, whose transactions are already confirmed.
+func (e *execution[Tx]) mayGiveUp() bool {
+	return e.isLocalPivot() && e.call.isOrdinary() && e.call.fields["follows_pivot"] == nil
+}
 
 // runOrGiveUp runs the call, and returns a refusal if the handler of a local pivot keeps failing.
 // The earlier attempts may have met only an outage, or other instances, so it counts the failures

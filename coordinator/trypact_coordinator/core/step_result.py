@@ -72,10 +72,14 @@ class Call(msgspec.Struct, frozen=True, gc=False):
         return self.branch.id
 
     @property
+    def follows_pivot(self) -> bool:
+        """Whether it is the Try of a step after the pivot, whose transaction is confirmed."""
+        return self.decision is Decision.CONFIRM and self.operation is Operation.TRY
+
+    @property
     def no_cancel(self) -> bool:
         """Whether it is the Try of a pivot or of a step after it, which no Cancel can follow."""
-        is_forward = self.branch.pivot or self.decision is Decision.CONFIRM
-        return is_forward and self.operation is Operation.TRY
+        return self.operation is Operation.TRY and (self.branch.pivot or self.follows_pivot)
 
 
 class StepResult(msgspec.Struct, frozen=True, gc=False):

@@ -138,6 +138,7 @@ class _Body(msgspec.Struct, gc=False):
     initiator: str
     tried: bool | msgspec.UnsetType
     no_cancel: bool | msgspec.UnsetType
+    follows_pivot: bool | msgspec.UnsetType
     database: str | msgspec.UnsetType
     fence_id: str | msgspec.UnsetType
     replay: dict[str, str | bool] | msgspec.UnsetType
@@ -206,6 +207,7 @@ def _encode_call(call: Call, timeout_ms: int, trace_parent: str) -> bytes:
             call.initiator,
             call.tried or msgspec.UNSET,
             call.no_cancel or msgspec.UNSET,
+            call.follows_pivot or msgspec.UNSET,
             call.database or msgspec.UNSET,
             call.fence_id or msgspec.UNSET,
             _replay_field(call) if call.is_replay else msgspec.UNSET,

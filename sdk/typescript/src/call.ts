@@ -100,6 +100,7 @@ interface WireFields {
   fence_id?: string;
   tried?: boolean;
   no_cancel?: boolean;
+  follows_pivot?: boolean;
 }
 
 interface WireCall extends WireFields {
@@ -120,6 +121,8 @@ export class CallRequest {
   readonly hasNoCancel: boolean;
   /** Whether the call lacks the fields that trypact_ok reads, unlike trypact_ok_fields. */
   readonly isOrdinary: boolean;
+  /** Whether a refusal would cancel the transaction, unlike in a replay or after a pivot. */
+  readonly canDecide: boolean;
   /** The JSON that a handler can read, whose secret fields no log may show. */
   readonly documents: string[];
   readonly #fields: WireFields;
@@ -137,6 +140,7 @@ export class CallRequest {
     this.wasTried = fields.tried === true;
     this.hasNoCancel = fields.no_cancel === true;
     this.isOrdinary = !["replay", "rehearsal", "slow_commit"].some((name) => name in fields);
+    this.canDecide = this.isOrdinary && fields.follows_pivot !== true;
     const results = new Map(shared_results.map((shared) => [shared.branch_id, shared.result]));
     this.documents = [body, ...results.values()];
     this.call = {

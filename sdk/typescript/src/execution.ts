@@ -55,8 +55,7 @@ export class Execution<C> {
   async answer(): Promise<string | null> {
     const { fence, request } = this;
     if (request.isSkip) await this.#skip();
-    // A replay never gives up, because its transaction is already confirmed.
-    const mayGiveUp = this.route.isLocalPivot && request.isOrdinary;
+    const mayGiveUp = this.route.isLocalPivot && request.canDecide;
     try {
       const answer = mayGiveUp
         ? await runOrGiveUp(request, this.#run, () => this.#hasRun, this.log)

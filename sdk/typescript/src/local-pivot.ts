@@ -21,12 +21,9 @@ export function refuseAsNoPivot(): never {
   throw new Refuse(reason, true);
 }
 
-/**
- * Whether a call ends with a refusal if it keeps failing. A replay never does, because its
- * transaction is already confirmed.
- */
+/** Whether a call ends with a refusal if it keeps failing. */
 export function givesUp(request: CallRequest): boolean {
-  return request.isOrdinary && request.call.attempt >= FAILURES_MAX;
+  return request.canDecide && request.call.attempt >= FAILURES_MAX;
 }
 
 /**

@@ -63,6 +63,7 @@ def validate(document: Any, name: str, value: object) -> None:
         "shared_results",
         "tried",
         "no_cancel",
+        "follows_pivot",
         "fence_id",
         "replay",
         "database",

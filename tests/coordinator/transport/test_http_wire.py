@@ -65,6 +65,13 @@ def test_try_of_a_pivot_states_that_no_cancel_follows() -> None:
     assert received.no_cancel
     # The routines parse only the fields before the metadata.
     assert b'"no_cancel":true' in body.partition(b'"metadata"')[0]
+    assert b"follows_pivot" not in body
+
+
+def test_try_after_a_pivot_states_that_its_refusal_cancels_nothing() -> None:
+    call = replace(call_with(b""), decision=Decision.CONFIRM)
+
+    assert b'"no_cancel":true,"follows_pivot":true' in body_of(call)
 
 
 def test_trace_parent_cannot_add_a_header() -> None:

@@ -895,6 +895,15 @@ async def test_local_pivot_succeeds_with_a_fresh_payload_after_four_failures(
     assert await Pivot(library, then="raise", times=4).call(50) == SAVED
 
 
+@ability("local pivots")
+async def test_local_pivot_never_gives_up_after_another_pivot(library: Participants) -> None:
+    failing, unreadable = Pivot(library, then="raise", times=1), Pivot(library, shipping=0)
+
+    assert await failing.call(50, follows_pivot=True) == FAILED
+    assert await unreadable.call(50, follows_pivot=True) == FAILED
+    assert await failing.call(51, follows_pivot=True) == SAVED
+
+
 @ability("local pivots", on_mysql=True)
 async def test_local_pivot_never_gives_up_after_a_transient_failure(library: Participants) -> None:
     assert await Pivot(library, then="later").call(50) == ("retry", [])

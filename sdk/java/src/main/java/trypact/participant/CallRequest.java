@@ -130,14 +130,19 @@ final class CallRequest {
     return field("no_cancel").asBoolean();
   }
 
-  /** Whether a failure may become a stored refusal. A replay's transaction is already confirmed. */
+  /** Whether the call is a replay or follows a pivot, so that its transaction has its decision. */
+  private boolean isDecided() {
+    return fields.has("replay") || field("follows_pivot").asBoolean();
+  }
+
+  /** Whether a failure may become a stored refusal, which cancels the transaction. */
   boolean mayGiveUp() {
-    return isLocalPivot && isOrdinary();
+    return isLocalPivot && isOrdinary() && !isDecided();
   }
 
   /** Whether the call is a Try whose failure can still cancel the transaction. */
   boolean isCancellable() {
-    return is(Operation.TRY) && (!hasNoCancel() || isLocalPivot && !fields.has("replay"));
+    return is(Operation.TRY) && (!hasNoCancel() || isLocalPivot && !isDecided());
   }
 
   /** Whether the routines answer the request without a handler. */
