@@ -68,7 +68,7 @@ def durability_problem(info: Mapping[str, Any] | Exception, *, is_declared: bool
             would also show `appendfsync`, but most hosted servers deny it.
         is_declared: whether the user has declared that the server is durable.
 
-    Raises `info` if it is an outage.
+    Raises `info` if it is an outage, and BusyLoadingError if the server cannot be checked yet.
     """
     if isinstance(info, Exception):
         if is_server_error(info):
@@ -83,6 +83,9 @@ def durability_problem(info: Mapping[str, Any] | Exception, *, is_declared: bool
         )
     if is_declared or (policy and info.get("aof_enabled")):
         return ""
+    # Redis reports no append-only file while it loads that file, or the data of its primary.
+    if info.get("loading") or info.get("async_loading"):
+        raise exceptions.BusyLoadingError("Redis is loading its data")
     if not policy or "aof_enabled" not in info:
         return (
             "Redis hides its settings appendonly and maxmemory-policy; allow the command INFO, or "

@@ -517,7 +517,9 @@ class _Database:
         errors = []
         for primary in primaries:
             try:
-                self._durability.require(primary)
+                # The first call checks a server that is still starting.
+                with suppress(exceptions.BusyLoadingError):
+                    self._durability.require(primary)
             except PRIMARY_ERRORS as error:
                 errors.append(error)
         # A participant must be able to start while one node of its cluster is down.

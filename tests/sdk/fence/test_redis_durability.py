@@ -6,11 +6,12 @@ import pytest
 from trypact import Participant
 from trypact._call import IncomingCall, Ok
 from trypact._enums import Kind, Operation
+from trypact.errors import FenceUnavailable
 from trypact.fence import RedisFence
 from trypact.outbox import Delivered, Message, RedisPublisher, Unknown
 
 from tests.support.calls import run_call
-from tests.support.servers.redis import RedisServer
+from tests.support.servers.redis import RedisServer, wait_for_redis
 
 pytestmark = pytest.mark.redis
 
@@ -83,6 +84,32 @@ async def test_fence_and_publisher_continue_when_the_server_has_become_durable(s
             assert await publisher.publish([Message("paid")]) != [Delivered()]
 
             server.call("CONFIG", "SET", "appendonly", "yes")
+
+            assert run_call(fence, TRY, take) == Ok()
+            assert await publisher.publish([Message("paid")]) == [Delivered()]
+
+
+async def test_server_that_loads_its_append_only_file_is_an_outage(start):
+    # Loading takes 100 s, during which the server answers a command after each key.
+    slow = {"key-load-delay": "10000", "loading-process-events-interval-bytes": "1024"}
+    server = start(slow | {"rdbcompression": "no"})
+    server.call("EVAL", "for n = 1, 10000 do redis.call('SET', n, string.rep('x', 1024)) end", 0)
+    server.call("BGREWRITEAOF")
+    server.wait_for_log("Background AOF rewrite finished successfully")
+    server.kill()
+    server.start(until="Loading RDB")
+
+    async with server.async_client() as client:
+        with server.client() as blocking:
+            fence, publisher = RedisFence(blocking), RedisPublisher(client)
+            fence.create_tables()
+            with pytest.raises(FenceUnavailable, match="loading"):
+                fence.identity()
+            (published,) = await publisher.publish([Message("paid")])
+            assert "loading" in published.reason
+
+            server.call("CONFIG", "SET", "key-load-delay", "0")
+            wait_for_redis(lambda: not blocking.info()["loading"])
 
             assert run_call(fence, TRY, take) == Ok()
             assert await publisher.publish([Message("paid")]) == [Delivered()]

@@ -62,9 +62,12 @@ class RedisServer:
         """The URL of another database, for tests that flush it."""
         return f"redis://127.0.0.1:{self.port}/1"
 
-    def start(self) -> None:
-        """Start the server, on its previous port if it had one."""
-        self._process, self.port = start_on_port(self._command, self._ready, self.port)
+    def start(self, until: str = "") -> None:
+        """Start the server, on its previous port if it had one.
+
+        It waits until the server is ready, or until a line of its log matches `until`.
+        """
+        self._process, self.port = start_on_port(self._command, until or self._ready, self.port)
 
     def client(self, **options: Any) -> Any:
         """Return a client of the database that tests may flush."""
