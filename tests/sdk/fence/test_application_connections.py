@@ -44,7 +44,8 @@ DRIVERS = {
 # They include the session's id, so that a new connection cannot hide a change.
 SETTINGS = {
     "sqlite": "SELECT * FROM pragma_synchronous, pragma_busy_timeout, pragma_journal_mode",
-    "postgresql": "SELECT pg_backend_pid(), name, setting FROM pg_settings",
+    # The settings of PL/pgSQL appear at its first use, as in `create_tables`.
+    "postgresql": "SELECT pg_backend_pid(), name, setting FROM pg_settings WHERE name !~ '^plpg'",
     "mysql": "SHOW VARIABLES WHERE Variable_name RLIKE 'timeout|isolation|autocommit|thread_id'",
 }
 NOT_DURABLE = "PRAGMA synchronous = NORMAL"
