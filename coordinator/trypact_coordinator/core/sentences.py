@@ -61,8 +61,9 @@ _SKIP_ADVICE = {
         "{call} was not needed, because the branch has had no effect. Nothing is to be corrected."
     ),
     SkipResult.PENDING: (
-        "{call} can no longer complete, but the branch was pending, so its effect outside of the "
-        "database is not known. Look that effect up before you correct the data of {participant}."
+        "{call} can no longer complete, but the branch was pending or its handler had committed "
+        "early, so its effect is not known. Look that effect up, in the database and outside of "
+        "it, before you correct the data of {participant}."
     ),
     SkipResult.NOT_TRIED: (
         "{call} had not taken effect, and no longer can. The fence also lacks the successful Try, "

@@ -60,6 +60,7 @@ def test_skip_of_a_confirm_reports_its_row(row: SkippedRow, result: SkipResult) 
     assert skip(scenario, row) is result
     advice = skip_advice(scenario.tx, scenario.tx.branches[0])
     assert advice.endswith("Nothing is to be corrected.") is (result is R.ALREADY_APPLIED)
+    assert ("committed early" in advice) is (result is R.PENDING)
 
 
 def test_skip_of_a_cancel_has_nothing_to_undo_unless_the_try_has_succeeded() -> None:
