@@ -57,13 +57,13 @@ def bank(
 def comparisons(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """The rows that trypact has locked itself."""
     rows: list[object] = []
-    lock = RowReader.lock
+    read = RowReader.read
 
-    def record(reader: RowReader, locked: Any, names: Any) -> Any:
+    def record(reader: RowReader, locked: Any, *arguments: Any) -> Any:
         rows.extend(locked)
-        return lock(reader, locked, names)
+        return read(reader, locked, *arguments)
 
-    monkeypatch.setattr(RowReader, "lock", record)
+    monkeypatch.setattr(RowReader, "read", record)
     return rows
 
 
@@ -217,14 +217,17 @@ def test_result_that_is_read_late_is_not_taken_for_locked(bank: Bank) -> None:
 
 
 @on(ALL)
-@pytest.mark.parametrize("has_mutex", [False, True], ids=["no lock", "early unlock"])
-def test_hot_row_needs_at_most_two_runs_for_each_call(bank: Bank, has_mutex: bool) -> None:
+@pytest.mark.parametrize("lock", ["no lock", "early unlock", "another row after the load"])
+def test_hot_row_needs_at_most_two_runs_for_each_call(bank: Bank, lock: str) -> None:
     mutex, runs = threading.Lock(), []
 
     def handler(call: Any, orm: Orm) -> None:
         runs.append(call.xid)
-        with mutex if has_mutex else nullcontext():
-            debit(orm, orm.get())
+        with mutex if lock == "early unlock" else nullcontext():
+            account = orm.get()
+            if lock == "another row after the load":
+                orm.sql(OWN_UPDATE.format(2))
+            debit(orm, account)
 
     participant = bank.participant(bank.handler(handler))
     with ThreadPoolExecutor(8) as threads:

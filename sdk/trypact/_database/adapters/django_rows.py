@@ -19,7 +19,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model, QuerySet
 from django.db.models.signals import class_prepared, post_save, pre_save
 
-from trypact._database.adapters.row_reader import Row, RowSource
+from trypact._database.adapters.row_reader import Lock, Row, RowSource
 from trypact._database.adapters.stale_rows import RowChecks, running_checks
 
 Method = Callable[..., Any]
@@ -41,12 +41,14 @@ class _ModelTables(RowSource):
         connection: BaseDatabaseWrapper,
         keys: Sequence[Hashable],
         names: tuple[str, ...],
-        *,
-        lock: bool,
+        lock: Lock,
     ) -> Mapping[Hashable, Sequence[object]]:
         rows = QuerySet(self._model, using=connection.alias).filter(pk__in=keys).order_by()
-        if lock:
-            rows = rows.select_for_update(no_key=connection.features.has_select_for_no_key_update)
+        if lock is not Lock.NONE:
+            rows = rows.select_for_update(
+                no_key=connection.features.has_select_for_no_key_update,
+                skip_locked=lock is Lock.SKIP_LOCKED,
+            )
         return {key: values for key, *values in rows.values_list("pk", *names)}
 
 

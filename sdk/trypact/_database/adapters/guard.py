@@ -32,7 +32,7 @@ from trypact._call import (
     require_finished,
 )
 from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_lock, may_write
-from trypact._database.adapters.stale_rows import RowChecks
+from trypact._database.adapters.stale_rows import RowChecks, StaleRows
 from trypact._database.after_transaction import masked_in_transaction
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
@@ -232,7 +232,7 @@ class SqlTransaction(SqlConnection):
             # guard's error is raised instead, because it tells the developer what to fix.
             if self._other_write is not None and isinstance(error, HandlerAnswer):
                 raise self._other_write from None
-            if not isinstance(error, RetryLater):
+            if isinstance(error, StaleRows) or not isinstance(error, RetryLater):
                 self._raise_interruption()
             raise
         self._raise_interruption()

@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping, Sequence
+from enum import Enum, auto
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
@@ -16,6 +17,15 @@ if TYPE_CHECKING:
 _SAVEPOINT = "SAVEPOINT trypact_lock"
 # PostgreSQL rejects FOR UPDATE for some views, and without the right to update.
 _CANNOT_LOCK = frozenset({"0A000", "42809", "42501"})
+
+
+class Lock(Enum):
+    """How a read locks its rows."""
+
+    NONE = auto()
+    WAIT = auto()
+    # The result omits the rows that another transaction has locked.
+    SKIP_LOCKED = auto()
 
 
 class OpenTransaction(Protocol):
@@ -46,7 +56,7 @@ class RowSource(ABC):
 
     @abstractmethod
     def read(
-        self, connection: Any, keys: Sequence[Hashable], names: tuple[str, ...], *, lock: bool
+        self, connection: Any, keys: Sequence[Hashable], names: tuple[str, ...], lock: Lock
     ) -> Mapping[Hashable, Sequence[object]]:
         """Return the values of attributes as the ORM would load them, by primary key.
 
@@ -70,44 +80,43 @@ class RowReader:
         self.is_reading = False
 
     def read(
-        self, rows: Sequence[Row], names: tuple[str, ...], *, lock: bool = False
+        self, rows: Sequence[Row], names: tuple[str, ...], lock: Lock
     ) -> dict[Row, Sequence[object]]:
-        """Return the values of those rows that exist."""
+        """Return the values of those rows that exist, and lock each row that the database can."""
         found: dict[Row, Sequence[object]] = {}
         self.is_reading = True
         try:
             for source, same_source in groupby(rows, lambda row: row.source):
-                keys = [row.key for row in same_source]
-                read = self._lock if lock else self._read
-                found |= {Row(source, key): row for key, row in read(source, keys, names).items()}
+                values = self._read(source, [row.key for row in same_source], names, lock)
+                found |= {Row(source, key): row for key, row in values.items()}
         finally:
             self.is_reading = False
         return found
 
-    def lock(self, rows: Sequence[Row], names: tuple[str, ...]) -> dict[Row, Sequence[object]]:
-        """Like `read`, but return the latest values, and lock each row that the database can."""
-        found = self.read(rows, names, lock=True)
-        if not self._transaction.is_mysql:
-            # A policy of row level security can also hide a row from locking reads only.
-            found |= self.read([row for row in rows if row not in found], names)
-        return found
-
     def _read(
-        self, source: RowSource, keys: Sequence[Hashable], names: tuple[str, ...]
-    ) -> Mapping[Hashable, Sequence[object]]:
-        return source.read(self._transaction.handle, keys, names, lock=False)
-
-    def _lock(
-        self, source: RowSource, keys: Sequence[Hashable], names: tuple[str, ...]
+        self, source: RowSource, keys: Sequence[Hashable], names: tuple[str, ...], lock: Lock
     ) -> Mapping[Hashable, Sequence[object]]:
         transaction = self._transaction
-        is_lockable = transaction.is_mysql or source.is_lockable.get(transaction.dialect)
+        if transaction.is_mysql or lock is Lock.NONE:
+            return source.read(transaction.handle, keys, names, lock)
+        found = self._lock_in_postgresql(source, keys, names, lock)
+        # A policy of row level security can also hide a row from locking reads only.
+        may_be_hidden = lock is Lock.WAIT or not source.is_lockable[transaction.dialect]
+        if may_be_hidden and (missing := [key for key in keys if key not in found]):
+            return {**found, **source.read(transaction.handle, missing, names, Lock.NONE)}
+        return found
+
+    def _lock_in_postgresql(
+        self, source: RowSource, keys: Sequence[Hashable], names: tuple[str, ...], lock: Lock
+    ) -> Mapping[Hashable, Sequence[object]]:
+        transaction = self._transaction
+        is_lockable = source.is_lockable.get(transaction.dialect)
         if is_lockable is not None:
-            return source.read(transaction.handle, keys, names, lock=True) if is_lockable else {}
+            return source.read(transaction.handle, keys, names, lock) if is_lockable else {}
         # The savepoint keeps a rejection from aborting the handler's transaction.
         transaction.send(_SAVEPOINT)
         try:
-            found = source.read(transaction.handle, keys, names, lock=True)
+            found = source.read(transaction.handle, keys, names, lock)
             source.is_lockable[transaction.dialect] = True
         except Exception as error:
             if error_code(error) not in _CANNOT_LOCK:

@@ -102,6 +102,7 @@ def may_write(statement: str, *, is_mysql: bool = False) -> bool:
     return any(_WRITE.match(part) or _CALL.match(part) for part in parts)
 
 
+@lru_cache(maxsize=256)
 def may_lock(statement: str, *, is_mysql: bool = False) -> bool:
     """Whether an SQL text may write, or requests a lock."""
     parts = _split(statement, is_mysql=is_mysql)

@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import ClauseElement, Column, Connection, Select, bindparam, event, select
 from sqlalchemy.orm import InstanceState, Mapper, QueryContext
 
-from trypact._database.adapters.row_reader import Row, RowSource
+from trypact._database.adapters.row_reader import Lock, Row, RowSource
 from trypact._database.adapters.stale_rows import running_checks
 
 
@@ -27,9 +27,9 @@ class _MappedTables(RowSource):
         self._select = lru_cache(maxsize=64)(self._build_select)
 
     def read(
-        self, connection: Connection, keys: Sequence[Any], names: tuple[str, ...], *, lock: bool
+        self, connection: Connection, keys: Sequence[Any], names: tuple[str, ...], lock: Lock
     ) -> Mapping[Hashable, Sequence[object]]:
-        statement = self._select(names, lock=lock)
+        statement = self._select(names, lock)
         found = {}
         # One statement for each row, as in a flush. MySQL may lock a whole table for a list.
         for key in keys:
@@ -38,14 +38,16 @@ class _MappedTables(RowSource):
                 found[key] = row
         return found
 
-    def _build_select(self, names: tuple[str, ...], *, lock: bool) -> Select[Any]:
+    def _build_select(self, names: tuple[str, ...], lock: Lock) -> Select[Any]:
         key = self._mapper.primary_key
         statement = (
             select(*[self.columns[name] for name in names] or key)
             .select_from(self._mapper.persist_selectable)
             .where(*[column == bindparam(f"key_{n}") for n, column in enumerate(key)])
         )
-        return statement.with_for_update(key_share=True) if lock else statement
+        if lock is Lock.NONE:
+            return statement
+        return statement.with_for_update(key_share=True, skip_locked=lock is Lock.SKIP_LOCKED)
 
     def values_of(
         self, state: InstanceState[Any], names: Collection[str] | None
@@ -79,8 +81,8 @@ def _on_load(
     values = tables.values_of(state, names)
     if isinstance(context, QueryContext):
         # The latest statement may be another query, if the handler has delayed reading this result.
-        may_lock = getattr(context.query, "_for_update_arg", None) is not None
-        checks.note_load(state, Row(tables, state.identity), values, may_lock=may_lock)
+        is_locking = getattr(context.query, "_for_update_arg", None) is not None
+        checks.note_load(state, Row(tables, state.identity), values, is_locking=is_locking)
     elif names is not None:
         # The session has applied an `update()` to its entities.
         checks.note_computed(state, values)

@@ -13,6 +13,10 @@ it never rejects a call, and the next run is arranged to succeed for either caus
 * If a row is stale again, later runs lock the rows before the handler begins, and need no
   comparison. This also covers values that never compare as equal.
 
+A rerun thus takes its locks earlier than a first run does. If the handler locks something else
+between a load and its write, the two could deadlock. So such a first run does not wait for the row,
+but ends at once.
+
 Entities from a cache, or from before the handler, are not compared, because another run would find
 the same values.
 """
@@ -30,8 +34,8 @@ from typing import Any, Protocol, TypeVar, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
-from trypact._database.adapters.row_reader import OpenTransaction, Row, RowReader, RowSource
-from trypact._database.adapters.sql_text import find_savepoint, locks_result
+from trypact._database.adapters.row_reader import Lock, OpenTransaction, Row, RowReader, RowSource
+from trypact._database.adapters.sql_text import find_savepoint, locks_result, may_lock
 from trypact._database.running_handler import running_transaction
 from trypact.errors import RetryLater
 
@@ -108,6 +112,8 @@ class RowChecks:
         # The number and the text of the handler's latest statement.
         self._statement = _START
         self._text = ""
+        # The number of its latest statement that may have taken a lock after a load.
+        self._locking_statement = _START
         # Whether entities may come from the open result of an earlier statement.
         self.has_open_result = False
         # By the ORM's state of each entity. An ORM may rely on the collection of unused entities.
@@ -119,6 +125,7 @@ class RowChecks:
         self._due: list[_Loaded] = []
         self._compared: list[_Loaded] = []
         self._stale: set[Row] = set()
+        self._has_given_way = False
         if reruns.lock_before == _START:
             self._lock_at_start()
 
@@ -130,9 +137,11 @@ class RowChecks:
             return
         if self._due:
             due, self._due = self._due, []
-            self._compare([each for each in due if not self._is_current(each)])
+            self._compare([each for each in due if not self._is_current(each)], Lock.WAIT)
         self._statement += 1
         self._text = text
+        if self._loaded and may_lock(text, is_mysql=self._is_mysql):
+            self._locking_statement = self._statement
         if self._statement == self._reruns.lock_before:
             self._lock_earlier_rows()
         if self._locked and (savepoint := find_savepoint(text)):
@@ -165,7 +174,7 @@ class RowChecks:
         row: Row,
         values: Iterable[tuple[str, object]],
         *,
-        may_lock: bool = True,
+        is_locking: bool = True,
     ) -> None:
         """Remember the attributes that the latest statement has loaded into an entity.
 
@@ -173,11 +182,11 @@ class RowChecks:
             state: the ORM's object that belongs to the entity.
             row: the row of the entity.
             values: the name and the value of each attribute.
-            may_lock: False if the ORM knows that its query has requested no lock.
+            is_locking: False if the ORM knows that its query has requested no lock.
         """
         if self.has_open_result:
             current_at = _START
-        elif may_lock and locks_result(self._text, row.source.tables):
+        elif is_locking and locks_result(self._text, row.source.tables):
             current_at = self._statement
             self.note_lock(row)
         else:
@@ -209,7 +218,10 @@ class RowChecks:
                 loaded.values.pop(name, None)
 
     def before_write(self, entities: Iterable[tuple[object, Hashable]]) -> None:
-        """Lock and compare the rows of entities, each given as its state and its primary key."""
+        """Lock and compare the rows of entities, each given as its state and its primary key.
+
+        Raises StaleRows if a wait for one of these rows could deadlock with a rerun.
+        """
         unchecked = [
             loaded
             for state, key in entities
@@ -218,9 +230,15 @@ class RowChecks:
             and loaded.row not in self._stale
             and not self._is_current(loaded)
         ]
-        self._compare(unchecked)
+        is_first = self._reruns.lock_before is None and not self._has_given_way
+        gives_way = is_first and any(each.statement < self._locking_statement for each in unchecked)
+        has_all_rows = self._compare(unchecked, Lock.SKIP_LOCKED if gives_way else Lock.WAIT)
         self._compared += unchecked
         self._stale.update(loaded.row for loaded in unchecked if not self._is_current(loaded))
+        if gives_way and not has_all_rows:
+            # Only once, because a handler may catch the exception and try again.
+            self._has_given_way = True
+            raise StaleRows
 
     # ------------------------------------------------------------ locks and comparisons
 
@@ -228,22 +246,26 @@ class RowChecks:
         locked_at = self._locked.get(loaded.row)
         return locked_at is not None and locked_at <= loaded.current_at
 
-    def _compare(self, entities: Sequence[_Loaded]) -> None:
-        """Lock the rows of entities, and mark as current those that have the loaded values."""
+    def _compare(self, entities: Sequence[_Loaded], lock: Lock) -> bool:
+        """Mark the entities whose rows have the loaded values; return whether all were found."""
+        has_all_rows = True
         for names, same_names in groupby(entities, lambda loaded: tuple(loaded.values)):
             group = list(same_names)
-            found = self._reader.lock([loaded.row for loaded in group], names)
+            found = self._reader.read([loaded.row for loaded in group], names, lock)
             for loaded in group:
-                if _are_equal(loaded.values.values(), found.get(loaded.row)):
+                if loaded.row not in found:
+                    has_all_rows = False
+                elif _are_equal(loaded.values.values(), found[loaded.row]):
                     loaded.current_at = self._statement + 1
                     self._locked.setdefault(loaded.row, loaded.current_at)
+        return has_all_rows
 
     def _lock_earlier_rows(self) -> Mapping[Row, Sequence[object]]:
         """Lock the rows that earlier runs have compared, and return their values."""
         reruns = self._reruns
         found: dict[Row, Sequence[object]] = {}
         for names, rows in groupby(reruns.rows, reruns.rows.__getitem__):
-            found |= self._reader.lock(list(rows), names)
+            found |= self._reader.read(list(rows), names, Lock.WAIT)
         reruns.vanished.update(row.source for row in reruns.rows if row not in found)
         reruns.rows = {row: names for row, names in reruns.rows.items() if row in found}
         return found
@@ -252,8 +274,8 @@ class RowChecks:
         for row, values in self._lock_earlier_rows().items():
             if self._is_mysql:
                 # A hook of the application may have begun the snapshot before these locks.
-                visible = self._reader.read([row], self._reruns.rows[row])
-                if not _are_equal(values, visible.get(row)):
+                visible = self._reader.read([row], self._reruns.rows[row], Lock.NONE)
+                if row not in visible or not _are_equal(values, visible[row]):
                     continue
             self.note_lock(row)
 
@@ -278,8 +300,8 @@ def _copy(value: object) -> object:
         return value
 
 
-def _are_equal(loaded: Iterable[object], current: Sequence[object] | None) -> bool:
-    return current is not None and all(map(_is_equal, loaded, current))
+def _are_equal(loaded: Iterable[object], current: Iterable[object]) -> bool:
+    return all(map(_is_equal, loaded, current))
 
 
 def _is_equal(loaded: Any, current: Any) -> bool:
