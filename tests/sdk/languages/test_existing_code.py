@@ -155,9 +155,9 @@ def take_during_another_sale(service: Service, name: str) -> tuple[dict[str, Any
 
 
 @pytest.mark.parametrize("library", [JAVA, TYPESCRIPT])
-def test_version_column_does_not_replace_a_row_lock(service: Service, library: str) -> None:
-    # JPA's conflict counts as a failure of the Try, and TypeORM overwrites the other sale.
-    without_lock = {"java": ({"error": "handler_failed"}, 5), "typescript": (OK, 9)}
+def test_version_column_needs_a_row_lock_only_with_typeorm(service: Service, library: str) -> None:
+    # After JPA's conflict the handler runs again, and TypeORM overwrites the other sale.
+    without_lock = {"java": (OK, 4), "typescript": (OK, 9)}
 
     assert take_during_another_sale(service, "shop.optimistic") == without_lock[library]
     assert take_during_another_sale(service, "shop.locked") == (OK, 4)

@@ -19,10 +19,11 @@ from tests.support.locks import ACCOUNT, Wallet
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
-# The variants of the second repair, whose handlers must not wait for their own lock.
+# The variants of the second repair, whose handlers must not wait for their own lock. An entity of
+# Hibernate needs no repair.
 VARIANTS = {
     "go": ["late-unlock-repeated"],
-    "java": ["late-unlock-twice", "late-unlock-jdbc", "late-unlock-repeated"],
+    "java": ["late-unlock-twice", "late-unlock-jdbc", "late-unlock-repeated", "entity"],
     "typescript": [],
 }
 

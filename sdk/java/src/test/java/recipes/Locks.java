@@ -1,6 +1,10 @@
 package recipes;
 
 import com.sun.net.httpserver.HttpServer;
+import jakarta.persistence.Entity;
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.Id;
+import jakarta.persistence.PersistenceContext;
 import java.sql.Connection;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
@@ -28,10 +32,25 @@ public class Locks {
 
   public static class InsufficientFunds extends RuntimeException {}
 
+  @Entity(name = "account")
+  public static class Account {
+    @Id String name;
+    int balance;
+  }
+
   /** Business code that reads and writes a balance. */
   @Transactional
   public static class Accounts {
     @Autowired JdbcTemplate jdbc;
+    @PersistenceContext EntityManager entities;
+
+    public void debitEntity(String name, long cents) {
+      Account account = entities.find(Account.class, name);
+      if (account.balance < cents) {
+        throw new InsufficientFunds();
+      }
+      account.balance -= cents;
+    }
 
     public void debit(String account, long cents) {
       book(jdbc, "SELECT balance FROM account WHERE name = ?", account, cents);
@@ -113,6 +132,7 @@ public class Locks {
   void serve(HttpServer server) {
     serve(server, "early-unlock", this::payWithFinally);
     serve(server, "row-lock", accounts::debitLockedRow);
+    serve(server, "entity", accounts::debitEntity);
     serve(server, "late-unlock", this::pay);
     serve(
         server,

@@ -80,7 +80,9 @@ public final class Shop {
       jpa.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
       jpa.setManagedTypes(
           PersistenceManagedTypes.of(
-              Stocks.Stock.class.getName(), ExistingCode.Item.class.getName()));
+              Stocks.Stock.class.getName(),
+              ExistingCode.Item.class.getName(),
+              Locks.Account.class.getName()));
       return jpa;
     }
 

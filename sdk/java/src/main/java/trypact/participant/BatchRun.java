@@ -20,6 +20,7 @@ import trypact.Operation;
 import trypact.internal.ClientLink;
 import trypact.internal.Json;
 import trypact.internal.Payloads;
+import trypact.internal.Reruns;
 import trypact.internal.jdbc.Routines;
 import trypact.participant.Actions.Route;
 
@@ -223,6 +224,7 @@ final class BatchRun<P> {
   }
 
   private void runHandler(Loan loan, List<Call<P>> calls) throws Exception {
+    Reruns.beforeHandler();
     try (var bound = client.bindHandler(null)) {
       try (loan) {
         route.batch().runAll(calls);

@@ -2,7 +2,9 @@ package trypact.participant;
 
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.time.Duration;
 import java.util.concurrent.atomic.AtomicReference;
+import trypact.internal.Reruns;
 import trypact.internal.jdbc.Routines;
 
 /** Runs the application's transactions, and checks that they keep their contract. */
@@ -34,7 +36,9 @@ final class Fence {
   /** Runs the work in a local transaction, and returns only if the work has succeeded. */
   <T> T transact(Envelope call, LocalTransactions.Work<T> work) throws Exception {
     try {
-      return transactOnce(call, work);
+      return Reruns.untilFresh(() -> transactOnce(call, work));
+    } catch (Reruns.StaleRun stale) {
+      throw new RetryLater(Duration.ZERO);
     } catch (FormerPrimary.ReadOnly error) {
       if (error.isClosed) {
         drain(call);

@@ -38,6 +38,7 @@ import trypact.internal.ClientLink;
 import trypact.internal.Durations;
 import trypact.internal.Json;
 import trypact.internal.ParticipantPools;
+import trypact.internal.Reruns;
 import trypact.internal.Span;
 import trypact.internal.Warnings;
 import trypact.internal.jdbc.Failures;
@@ -426,6 +427,7 @@ public final class Participant {
   private void runEffect(Fence fence, Connection db, Key key, Effect effect) throws Exception {
     Routines.call(db, "begin_effect", key.xid(), key.branchId(), key.operation().wireName());
     var loan = new Loan(db);
+    Reruns.beforeHandler();
     try (loan) {
       if (!effect.run(loan.connection)) {
         throw new IllegalStateException(
@@ -592,6 +594,7 @@ public final class Participant {
       var call = new Call<>(request, payload, loan.connection, client.payloads());
       call.callbacks = callbacks;
       call.runNumber = runNumber(db, call);
+      Reruns.beforeHandler();
       try (var bound = client.bindHandler(request.traceParent)) {
         try (loan) {
           Objects.requireNonNull(

@@ -19,6 +19,7 @@ import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.interceptor.TransactionAttribute;
 import trypact.internal.Warnings;
+import trypact.internal.jdbc.Failures;
 import trypact.internal.jdbc.Interruptions;
 import trypact.participant.LocalTransactions;
 import trypact.participant.Refuse;
@@ -54,6 +55,7 @@ final class SpringScope {
     static final Ban NONE = new Ban(Writes.UNWATCHED, "");
   }
 
+  final EntityChecks entities;
   private final PlatformTransactionManager manager;
   private final TransactionDefinition definition;
   private final TransactionStatus status;
@@ -85,6 +87,9 @@ final class SpringScope {
     this.isCancellable = isCancellable;
     interruptions = new Interruptions(connection);
     readOnly = isCancellable ? new ReadOnlyCheck(holder) : null;
+    // At this level, the database itself prevents lost updates.
+    boolean isSerializable = definition.getIsolationLevel() == ISOLATION_SERIALIZABLE;
+    entities = isSerializable ? EntityChecks.NONE : EntityChecks.of(this.manager, connection);
     routing.watch(
         holder,
         this.manager,
@@ -93,7 +98,22 @@ final class SpringScope {
         });
   }
 
+  /** Runs the work. The result or the exception of a stale run does not count. */
   <T> T run(LocalTransactions.Work<T> work) throws Exception {
+    T result;
+    try {
+      result = runInScope(work);
+    } catch (Exception error) {
+      if (!Failures.isLockTimeout(error)) {
+        entities.requireFresh();
+      }
+      throw error;
+    }
+    entities.requireFresh();
+    return result;
+  }
+
+  private <T> T runInScope(LocalTransactions.Work<T> work) throws Exception {
     CURRENT.set(this);
     try {
       return work.run(connection);
@@ -169,6 +189,7 @@ final class SpringScope {
       return call.proceed(); // This method begins no transaction under a controller either.
     }
     checkAttributes(wanted);
+    entities.beforeMethod();
     Ban ban = banOf(wanted, isElsewhere);
     try {
       if (readOnly != null && wanted.isReadOnly()) {
@@ -263,6 +284,7 @@ final class SpringScope {
       } finally {
         endChecks(running.ban);
         running = null;
+        entities.afterMethod();
       }
     }
     return call.proceed();

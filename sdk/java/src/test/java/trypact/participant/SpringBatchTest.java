@@ -9,6 +9,7 @@ import jakarta.persistence.EntityManager;
 import jakarta.persistence.Id;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Predicate;
 import org.apache.ibatis.annotations.Select;
 import org.apache.ibatis.annotations.Update;
@@ -144,6 +145,20 @@ class SpringBatchTest {
   @Test
   void jpaFlushesAnEntityThatSeveralCallsHaveChanged() throws Exception {
     checkSellsTwoTogether(id -> entity(id).take());
+  }
+
+  @Test
+  void batchRunsAgainWhenItsUnlockedEntityHasChanged() throws Exception {
+    setup.database.query("UPDATE shelf SET free = 3 WHERE id = '" + id + "'");
+    var isFirst = new AtomicBoolean(true);
+    checkSellsTwoTogether(
+        id -> {
+          Shelf shelf = setup.entities.find(Shelf.class, id);
+          if (isFirst.getAndSet(false)) {
+            setup.database.query("UPDATE shelf SET free = 2 WHERE id = '" + id + "'");
+          }
+          return shelf.take();
+        });
   }
 
   @Test

@@ -1,0 +1,52 @@
+package trypact.spring;
+
+import java.util.Collections;
+import java.util.Set;
+import java.util.WeakHashMap;
+import org.hibernate.engine.spi.SessionFactoryImplementor;
+import org.hibernate.event.service.spi.EventListenerRegistry;
+import org.hibernate.event.spi.EventType;
+import org.hibernate.event.spi.PostLoadEvent;
+import org.hibernate.event.spi.PostLoadEventListener;
+import org.hibernate.event.spi.PreDeleteEvent;
+import org.hibernate.event.spi.PreDeleteEventListener;
+import org.hibernate.event.spi.PreUpdateEvent;
+import org.hibernate.event.spi.PreUpdateEventListener;
+
+/** Passes Hibernate's events to the {@link StaleEntities} of the handler on this thread. */
+final class EntityListener
+    implements PostLoadEventListener, PreUpdateEventListener, PreDeleteEventListener {
+  private static final Set<SessionFactoryImplementor> FACTORIES =
+      Collections.newSetFromMap(new WeakHashMap<>());
+
+  private EntityListener() {}
+
+  /** Adds a listener to a factory unless it has one. */
+  static synchronized void addTo(SessionFactoryImplementor factory) {
+    if (FACTORIES.add(factory)) {
+      var listener = new EntityListener();
+      var registry = factory.getServiceRegistry().getService(EventListenerRegistry.class);
+      // Before the application's callbacks, which may lock the entity after it has been read.
+      registry.prependListeners(EventType.POST_LOAD, listener);
+      registry.appendListeners(EventType.PRE_UPDATE, listener);
+      registry.appendListeners(EventType.PRE_DELETE, listener);
+    }
+  }
+
+  @Override
+  public void onPostLoad(PostLoadEvent event) {
+    StaleEntities.current().ifPresent(checks -> checks.afterLoad(event.getEntity()));
+  }
+
+  @Override
+  public boolean onPreUpdate(PreUpdateEvent event) {
+    StaleEntities.current().ifPresent(checks -> checks.beforeWrite(event.getEntity()));
+    return false;
+  }
+
+  @Override
+  public boolean onPreDelete(PreDeleteEvent event) {
+    StaleEntities.current().ifPresent(checks -> checks.beforeWrite(event.getEntity()));
+    return false;
+  }
+}

@@ -1,0 +1,477 @@
+package trypact.spring;
+
+import static jakarta.persistence.LockModeType.PESSIMISTIC_WRITE;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.zaxxer.hikari.HikariDataSource;
+import jakarta.persistence.Convert;
+import jakarta.persistence.Embeddable;
+import jakarta.persistence.Embedded;
+import jakarta.persistence.Entity;
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.FetchType;
+import jakarta.persistence.Id;
+import jakarta.persistence.IdClass;
+import jakarta.persistence.Inheritance;
+import jakarta.persistence.InheritanceType;
+import jakarta.persistence.ManyToOne;
+import jakarta.persistence.OneToMany;
+import jakarta.persistence.Table;
+import jakarta.persistence.Version;
+import java.io.Serializable;
+import java.io.StringWriter;
+import java.math.BigDecimal;
+import java.time.Instant;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.Executors;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.ReentrantLock;
+import java.util.stream.Stream;
+import org.hibernate.annotations.JdbcTypeCode;
+import org.hibernate.annotations.SQLRestriction;
+import org.hibernate.resource.jdbc.spi.StatementInspector;
+import org.hibernate.type.SqlTypes;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.provider.MethodSource;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
+import org.springframework.orm.jpa.SharedEntityManagerCreator;
+import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
+import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.support.TransactionTemplate;
+import trypact.Operation;
+import trypact.participant.Call;
+import trypact.participant.Database;
+import trypact.participant.Handler;
+import trypact.participant.Key;
+import trypact.participant.Participant;
+import trypact.participant.Refuse;
+import trypact.participant.Work;
+
+/** A handler loses no update of an entity, and a correct handler keeps its result. */
+@EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
+@ParameterizedClass
+@MethodSource("setups")
+class StaleEntitiesTest {
+  @Entity(name = "purse")
+  @Inheritance(strategy = InheritanceType.JOINED)
+  static class Purse {
+    @Id int id;
+    int cents;
+    BigDecimal rate;
+    Float score;
+    Instant seen;
+    @Embedded Limits limits;
+
+    @JdbcTypeCode(SqlTypes.JSON)
+    Map<String, Object> extra;
+
+    @Convert(converter = SpringTransactionsTest.TextConverter.class)
+    StringWriter note;
+
+    @ManyToOne(fetch = FetchType.LAZY)
+    Purse parent;
+
+    @OneToMany(mappedBy = "parent")
+    List<Purse> children;
+  }
+
+  @Embeddable
+  static class Limits {
+    Integer daily;
+  }
+
+  @Entity(name = "savings")
+  static class Savings extends Purse {
+    int bonus;
+  }
+
+  /** Has no {@code equals}. */
+  static class SeatId implements Serializable {
+    int line = 1;
+    int place = 2;
+  }
+
+  @Entity(name = "seat")
+  @IdClass(SeatId.class)
+  @SQLRestriction("sold >= 0")
+  static class Seat {
+    @Id int line;
+    @Id int place;
+    int sold;
+    @Version int version;
+  }
+
+  @Entity
+  @Table(name = "shown")
+  static class Shown {
+    @Id int id;
+    int cents;
+  }
+
+  record Setup(
+      Database database,
+      HikariDataSource pool,
+      PlatformTransactionManager manager,
+      EntityManager entities) {}
+
+  private static final String OK = "200 {'ok':null}";
+  private static final String DEBIT = "UPDATE purse SET cents = cents - 10";
+  private static final List<String> STATEMENTS = new CopyOnWriteArrayList<>();
+
+  private final Setup setup;
+  private final Database database;
+  private final EntityManager entities;
+  private final AtomicInteger runs = new AtomicInteger();
+
+  StaleEntitiesTest(Setup setup) {
+    this.setup = setup;
+    this.database = setup.database;
+    this.entities = setup.entities;
+  }
+
+  static Stream<Setup> setups() {
+    return Database.all().stream().map(StaleEntitiesTest::setUp);
+  }
+
+  private static Setup setUp(Database database) {
+    var pool = new HikariDataSource();
+    pool.setJdbcUrl(database.toString());
+    pool.setMaximumPoolSize(8);
+    pool.setMinimumIdle(0);
+    var jpa = new LocalContainerEntityManagerFactoryBean();
+    jpa.setDataSource(pool);
+    jpa.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
+    var types = Stream.of(Purse.class, Savings.class, Seat.class, Shown.class);
+    jpa.setManagedTypes(
+        PersistenceManagedTypes.of(types.map(Class::getName).toArray(String[]::new)));
+    StatementInspector recorder =
+        sql -> {
+          STATEMENTS.add(sql);
+          return sql;
+        };
+    jpa.setJpaPropertyMap(
+        Map.of(
+            "hibernate.hbm2ddl.auto",
+            "create-only",
+            "hibernate.jdbc.batch_size",
+            10,
+            "hibernate.session_factory.statement_inspector",
+            recorder));
+    jpa.afterPropertiesSet();
+    var manager = TransactionGuard.of(new JpaTransactionManager(jpa.getObject()));
+    var entities = SharedEntityManagerCreator.createSharedEntityManager(jpa.getObject());
+    return new Setup(database, pool, manager, entities);
+  }
+
+  @BeforeEach
+  void insertRows() {
+    database.query("UPDATE purse SET parent_id = NULL");
+    Stream.of("savings", "purse", "seat").forEach(table -> database.query("DELETE FROM " + table));
+    String columns = "purse (id, cents, rate, score, extra, note, daily, parent_id)";
+    String values = "INSERT INTO %s VALUES (%d, 100, 0.5, 0.1, '{\"a\": [1.5]}', '', 5, %s)";
+    database.query(values.formatted(columns, 2, "NULL"));
+    database.query(values.formatted(columns, 1, "2"));
+    database.query("INSERT INTO savings (id, bonus) VALUES (2, 100)");
+    database.query("INSERT INTO seat (line, place, sold, version) VALUES (1, 2, 0, 0)");
+  }
+
+  private Participant participant(Work<Call<Void>> work) {
+    Handler<Void> handler =
+        Database.accepting(
+            call -> {
+              runs.incrementAndGet();
+              work.run(call);
+            });
+    return Database.participant(new SpringTransactions(setup.manager, setup.pool))
+        .tcc("a.b", Void.class, handler, handler, handler);
+  }
+
+  /** Requires that a call succeeds after a number of runs, and leaves a value. */
+  private void check(int expectedRuns, String query, String value, Runnable handler)
+      throws Exception {
+    runs.set(0);
+    String answer = Database.call(participant(call -> handler.run()), Database.id(), "try", "null");
+    assertEquals(
+        List.of(OK, expectedRuns, value), List.of(answer, runs.get(), "" + database.query(query)));
+  }
+
+  private void check(int expectedRuns, int cents, Runnable handler) throws Exception {
+    check(expectedRuns, "SELECT cents FROM purse WHERE id = 1", "" + cents, handler);
+  }
+
+  /** Commits another transaction during the handler's first run, and returns the entity. */
+  private <T> T interfering(String statement, T entity) {
+    if (runs.get() == 1) {
+      database.query(statement);
+    }
+    return entity;
+  }
+
+  private Purse purse() {
+    return entities.find(Purse.class, 1);
+  }
+
+  private void transactional(Runnable method) {
+    new TransactionTemplate(setup.manager).executeWithoutResult(status -> method.run());
+  }
+
+  private void sql(String statement) {
+    new JdbcTemplate(setup.pool).update(statement);
+  }
+
+  // ------------------------------------------------------------ concurrent changes
+
+  @Test
+  void handlerRunsAgainWhenItsRowHasChanged() throws Exception {
+    check(2, 89, () -> interfering(DEBIT, purse()).cents--);
+    check(2, 78, () -> transactional(() -> interfering(DEBIT, purse()).cents--));
+  }
+
+  @Test
+  void effectOfACompletionRunsAgain() throws Exception {
+    String xid = Database.id();
+    var participant =
+        Database.participant(new SpringTransactions(setup.manager, setup.pool))
+            .tcc("a.b", Void.class, Call::pending, Call::ok, Call::ok);
+    Database.call(participant, xid, "try", "null");
+
+    participant.complete(
+        new Key(xid, "b", Operation.TRY),
+        null,
+        connection -> {
+          runs.incrementAndGet();
+          return interfering(DEBIT, purse()).cents-- > 0;
+        });
+
+    assertEquals("89", database.query("SELECT cents FROM purse WHERE id = 1"));
+  }
+
+  @Test
+  void lockAfterTheLoadIsNotTrusted() throws Exception {
+    check(
+        2,
+        89,
+        () -> {
+          Purse purse = interfering(DEBIT, purse());
+          entities.lock(purse, PESSIMISTIC_WRITE);
+          purse.cents--;
+        });
+  }
+
+  @Test
+  void refusalOfAStaleRunDoesNotCount() throws Exception {
+    check(
+        2,
+        89,
+        () -> {
+          transactional(() -> interfering(DEBIT, purse()).cents--);
+          if (purse().cents == 99) {
+            throw new Refuse("STALE");
+          }
+        });
+  }
+
+  @Test
+  void changeOfAnyKindOfAttributeIsNotOverwritten() throws Exception {
+    var changes = Map.of("daily", "6", "parent_id", "1", "note", "'7'", "extra", "'{}'");
+    for (var change : changes.entrySet()) {
+      String update = "UPDATE purse SET %s = %s".formatted(change.getKey(), change.getValue());
+      String query = "SELECT %s FROM purse WHERE id = 1".formatted(change.getKey());
+      String value = change.getValue().replace("'", "");
+      check(2, query, value, () -> interfering(update, purse()).cents--);
+    }
+  }
+
+  @Test
+  void changeOfAnInheritedEntityIsNotLost() throws Exception {
+    String reward = "UPDATE savings SET bonus = bonus + 10";
+    check(
+        2,
+        "SELECT bonus FROM savings",
+        "111",
+        () -> interfering(reward, entities.find(Savings.class, 2)).bonus++);
+  }
+
+  @Test
+  void versionConflictRunsTheHandlerAgain() throws Exception {
+    String sale = "UPDATE seat SET sold = sold + 10, version = version + 1";
+    check(
+        2,
+        "SELECT sold FROM seat",
+        "11",
+        () -> interfering(sale, entities.find(Seat.class, new SeatId())).sold++);
+  }
+
+  @Test
+  void deletedEntityIsPaidOutWithItsLatestBalance() throws Exception {
+    var paid = new AtomicInteger();
+    check(
+        2,
+        "SELECT cents FROM purse WHERE id = 1",
+        "null",
+        () -> {
+          paid.set(interfering(DEBIT, purse()).cents);
+          entities.remove(purse());
+        });
+    assertEquals(90, paid.get());
+  }
+
+  @Test
+  void hotRowLosesNoUpdateWithoutALockOrWithAnEarlyUnlock() throws Exception {
+    var mutex = new ReentrantLock();
+    Runnable debit = () -> transactional(() -> purse().cents--);
+    Runnable reward = () -> entities.find(Savings.class, 2).bonus++;
+    Runnable earlyUnlock =
+        () -> {
+          mutex.lock();
+          try {
+            debit.run();
+          } finally {
+            mutex.unlock();
+          }
+        };
+    runConcurrently(debit);
+    runConcurrently(earlyUnlock);
+    runConcurrently(reward);
+    assertEquals("52", database.query("SELECT cents FROM purse WHERE id = 1"));
+    assertEquals("124", database.query("SELECT bonus FROM savings"));
+  }
+
+  /** For an outer join, Hibernate may lock rows only after it has read them, or not at all. */
+  @Test
+  void hotRowLosesNoUpdateWhenItsLockingQueryHasAJoin() throws Exception {
+    String fetch = "from purse p left join fetch p.parent where p.id = 1";
+    runConcurrently(() -> entities.find(Purse.class, 1, PESSIMISTIC_WRITE).cents--);
+    runConcurrently(() -> ((Savings) entities.find(Purse.class, 2, PESSIMISTIC_WRITE)).bonus++);
+    runConcurrently(
+        () -> {
+          var query = entities.createQuery(fetch, Purse.class).setLockMode(PESSIMISTIC_WRITE);
+          query.getSingleResult().parent.cents--;
+        });
+    String cents = "SELECT cents FROM purse WHERE id = ";
+    assertEquals(
+        List.of("76", "124", "76"),
+        Stream.of(cents + 1, "SELECT bonus FROM savings", cents + 2).map(database::query).toList());
+  }
+
+  @Test
+  void rerunDoesNotDeadlockWithALockBetweenTheLoadAndTheWrite() throws Exception {
+    runConcurrently(
+        () -> {
+          Purse purse = purse();
+          sql("UPDATE seat SET sold = sold + 1");
+          purse.cents--;
+        });
+    assertEquals("76", database.query("SELECT cents FROM purse WHERE id = 1"));
+  }
+
+  /** Requires that 24 concurrent calls succeed, with at most two runs for each on average. */
+  private void runConcurrently(Runnable handler) throws Exception {
+    runs.set(0);
+    Participant participant = participant(call -> handler.run());
+    Callable<String> call = () -> Database.call(participant, Database.id(), "try", "null");
+    var threads = Executors.newFixedThreadPool(8);
+    var answers = new ArrayList<String>();
+    for (var answer : threads.invokeAll(Collections.nCopies(24, call))) {
+      answers.add(answer.get());
+    }
+    threads.shutdown();
+    assertEquals(Collections.nCopies(24, OK), answers);
+    assertTrue(runs.get() <= 48, "runs: " + runs);
+  }
+
+  // ------------------------------------------------------------ correct handlers
+
+  @Test
+  void entityThatWasLoadedWithALockIsNotCompared() throws Exception {
+    STATEMENTS.clear();
+    check(
+        1,
+        "SELECT sold FROM seat",
+        "1",
+        () -> entities.find(Seat.class, new SeatId(), PESSIMISTIC_WRITE).sold++);
+    assertEquals(2, STATEMENTS.size(), STATEMENTS.toString());
+  }
+
+  @Test
+  void valuesThatTheDatabaseRoundsCauseNoSecondRun() throws Exception {
+    Runnable change =
+        () -> {
+          Purse purse = purse();
+          purse.cents--;
+          purse.rate = new BigDecimal("1.005").add(purse.rate);
+          purse.score = 1f / purse.cents;
+          purse.seen = Instant.ofEpochSecond(1_000_000, purse.cents);
+          purse.extra = Map.of("z", 0.1, "a", List.of(purse.cents));
+        };
+    Runnable twice = () -> List.of(change, change).forEach(this::transactional);
+    check(1, 98, twice);
+    check(1, 96, twice);
+  }
+
+  @Test
+  void ownChangeOfALoadedRowCostsMoreRunsButKeepsTheResult() throws Exception {
+    Runnable handler =
+        () -> {
+          Purse purse = purse();
+          sql(DEBIT + " WHERE id = 1");
+          purse.cents--;
+        };
+    check(2, 99, handler);
+    check(3, 98, () -> transactional(handler));
+  }
+
+  @Test
+  void rowThatTheHandlerInsertsWithANewKeyCostsOneMoreRun() throws Exception {
+    check(
+        2,
+        "SELECT sum(cents) FROM purse WHERE id > 10",
+        "49",
+        () -> {
+          int id = 10 + runs.get();
+          sql("INSERT INTO purse (id, cents) VALUES (" + id + ", 50)");
+          Purse purse = entities.find(Purse.class, id);
+          sql(DEBIT + " WHERE id = " + id);
+          purse.cents--;
+        });
+  }
+
+  @Test
+  void rowThatARestrictionHidesCostsOneMoreRun() throws Exception {
+    database.query("UPDATE seat SET sold = -1");
+    check(
+        2,
+        "SELECT sold FROM seat",
+        "0",
+        () -> {
+          var query = entities.createNativeQuery("SELECT * FROM seat", Seat.class);
+          ((Seat) query.getSingleResult()).sold++;
+        });
+  }
+
+  @Test
+  void viewThatCannotBeLockedCostsOneMoreRun() throws Exception {
+    if (!database.isPostgres()) {
+      return; // MySQL accepts a lock on every view.
+    }
+    database.query(
+        """
+        DROP TABLE shown;
+        CREATE VIEW shown AS SELECT id, cents FROM purse GROUP BY id;
+        CREATE RULE put AS ON UPDATE TO shown DO INSTEAD
+          UPDATE purse SET cents = NEW.cents WHERE id = OLD.id""");
+    check(2, 99, () -> entities.find(Shown.class, 1).cents--);
+  }
+}
