@@ -279,7 +279,8 @@ def test_effect_of_a_completer_runs_again(bank: Bank) -> None:
     assert bank.run(lambda orm: trypact.PENDING) != Ok()
     bank.runs = 0
 
-    on_worker(bank.fence, _Pending("x0", "b", Operation.DELIVER).commit, bank.fence, effect, None)
+    pending = _Pending("x0", "b", Operation.DELIVER, run_number=None)
+    on_worker(bank.fence, pending.commit, bank.fence, effect, None)
 
     assert (bank.value(), bank.runs) == (89, 2)
 
