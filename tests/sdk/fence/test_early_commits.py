@@ -78,6 +78,17 @@ def test_postgresql_stores_refusal_after_rejected_commit(runner: Runner) -> None
     assert (runner.shop.run("try"), runner.shop.stock) == (Refused("no"), UNCHANGED)
 
 
+@on(POSTGRES, "try", "inbox")
+def test_guard_rejects_close_all_which_would_allow_a_commit(runner: Runner) -> None:
+    def close_and_commit(handle: Any) -> None:
+        execute(handle, "close all")
+        commit_unseen(handle)
+
+    with pytest.raises(FAILURES, match="must not send CLOSE ALL"):
+        runner.run(close_and_commit)
+    runner.assert_recovers()
+
+
 class CommittingConnection(psycopg.Connection[Any]):
     def commit(self) -> None:
         super().commit()

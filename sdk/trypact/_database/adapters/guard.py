@@ -31,7 +31,13 @@ from trypact._call import (
     HID_DATABASE_ERROR,
     require_finished,
 )
-from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_lock, may_write
+from trypact._database.adapters.sql_text import (
+    closes_all_cursors,
+    find_transaction_end,
+    is_write,
+    may_lock,
+    may_write,
+)
 from trypact._database.adapters.stale_rows import RowChecks, StaleRows
 from trypact._database.after_transaction import masked_in_transaction
 from trypact._database.compiled import Parameters, Schemas, compiled
@@ -326,10 +332,14 @@ class SqlTransaction(SqlConnection):
         return type(connection).autocommit(connection, *arguments, **options)
 
     def check_statement(self, text: str) -> None:
-        """Reject a handler's statement if it would end the transaction, or hide the fence."""
+        """Reject a handler's statement if it would end the transaction, or bypass the fence."""
         self.has_written = self.has_written or may_write(text, is_mysql=self.is_mysql)
         if words := find_transaction_end(text, is_mysql=self.is_mysql):
             self.reject_end(words)
+        if self.backend.rejects_early_commits and closes_all_cursors(text):
+            self.reject(
+                "must not send CLOSE ALL, which closes trypact's cursor too; name the cursor"
+            )
         # In MySQL, a temporary table even hides a table that is named with its database.
         if self.is_mysql and self.fence_table in _TEMPORARY_TABLE.findall(text):
             self.reject(f"must not name a temporary table {self.fence_table}; it hides the fence")

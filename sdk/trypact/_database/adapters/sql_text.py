@@ -53,6 +53,7 @@ _WRITE = re.compile(
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
 _CALL = re.compile(r"(?i)\s*CALL\b")
+_CLOSE_ALL = re.compile(r"(?i)\s*CLOSE\s+ALL\b")
 _LOCK = re.compile(
     r"""^ \s* LOCK \b | \b FOR \s+ (?: NO \s+ )? (?: KEY \s+ )? (?: UPDATE | SHARE ) \b
     | \b LOCK \s+ IN \s+ SHARE \b | \b (?: pg_advisory_ (?:xact_)? lock \w* | GET_LOCK ) \s* \(""",
@@ -141,6 +142,12 @@ def find_transaction_end(statement: str, *, is_mysql: bool = False) -> str | Non
         if found := pattern.match(part):
             return found[1].upper()
     return None
+
+
+@lru_cache(maxsize=256)
+def closes_all_cursors(statement: str) -> bool:
+    """Whether a statement of an SQL text is PostgreSQL's CLOSE ALL."""
+    return any(map(_CLOSE_ALL.match, _split(statement, is_mysql=False)))
 
 
 @lru_cache(maxsize=256)
