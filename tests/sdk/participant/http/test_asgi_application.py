@@ -120,6 +120,8 @@ def test_handler_outlasts_its_request_and_the_end_of_the_loop(fees: trypact.Part
     before = set(threading.enumerate())
     asyncio.run(cancel_request())
 
-    assert set(threading.enumerate()) <= before
+    # The process shares one pool, which may have grown, and whose threads stay.
+    new = {thread.name for thread in set(threading.enumerate()) - before}
+    assert [name for name in new if not name.startswith("trypact_")] == []
     # Test clients run each request on a new loop.
     assert asyncio.run(post(application, body)) == (200, {"ok": "fees-handler_0"})
