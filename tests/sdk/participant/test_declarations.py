@@ -295,8 +295,9 @@ def test_batch_handler_returns_one_result_for_each_call(
         "invalid payload: the value is a string, not an integer", failed=True
     )
     assert results[4:] == [Pending(), Ok()]
-    # The handler does not receive the call with the invalid payload, and reruns the accepted ones.
-    assert handlers.batch_sizes == [5, 3]
+    # The handler does not receive the call with the invalid payload. It reruns the refused and the
+    # postponed call, and then the accepted calls.
+    assert handlers.batch_sizes == [5, 2, 3]
     confirms = [incoming(Operation.CONFIRM, xid) for xid in "05"]
     assert answer_many(participant, confirms) == [Ok(), Ok()]
 
