@@ -70,7 +70,7 @@ def has_hooks(model: Any) -> bool:
     if hasattr(model, "__pydantic_core_schema__"):
         return _runs_code(model.__pydantic_core_schema__)
     converters = [field.converter for field in getattr(model, "__attrs_attrs__", ())]
-    has_own_init = dataclasses.is_dataclass(model) and not model.__dataclass_params__.init
+    has_own_init = hasattr(model, "__dataclass_params__") and not model.__dataclass_params__.init
     hooks = ("__post_init__", "__attrs_post_init__")
     return has_own_init or any(converters) or any(hasattr(model, hook) for hook in hooks)
 

@@ -224,6 +224,12 @@ def _dubbo_blocks(tree: Path) -> list[Block]:
     return with_ending(guide, "service account", DUBBO_COMMANDS, DUBBO_OUTPUT)
 
 
+def _fastapi_blocks(tree: Path) -> list[Block]:
+    """Return the tutorial's orders on SQLite, without its tests and its crash."""
+    page = sections(str(tree / "docs/tutorial/fastapi.md"))
+    return [*page["Start the services"], *page["Place an order"]]
+
+
 def _checkout_blocks(language: str, order_service: str, tree: Path) -> list[Block]:
     """Return the orders and the responses of a library's README, followed by the rows."""
     *_, orders, responses = sections(str(tree / f"docs/{language}.md"))["A checkout"]
@@ -268,6 +274,7 @@ SERVICES = {
         blocks=lambda tree: _page(tree / "docs/tutorial/without-code.md"),
         markers=("sqlite3",),
     ),
+    "fastapi": Example(folders=("tea_shop",), blocks=_fastapi_blocks, markers=("sqlite3",)),
     "typescript": Example(
         folders=("typescript",),
         blocks=lambda _: [Block("sh", SEATS_COMMANDS), Block("text", SEATS_OUTPUT)],

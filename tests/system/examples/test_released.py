@@ -41,7 +41,7 @@ from tests.system.examples.terminal import CommandFailed, Terminal, program_case
 
 RELEASED_SERVICES = [name for name in SERVICES if SERVICES[name].is_among(RELEASED_FILES)]
 # These always import the installed SDK.
-IN_PYTHON = ("file", "python-payment")
+IN_PYTHON = ("file", "fastapi", "python-payment")
 
 
 @pytest.fixture
