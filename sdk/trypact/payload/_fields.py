@@ -20,6 +20,9 @@ class Field(NamedTuple):
     annotation: object = None
 
 
+UNDECLARED: Final = Field()
+
+
 @cache
 def fields_of(model: Any) -> Mapping[str, Field] | None:
     """Return the fields of a model by the names of their attributes; None for another type."""
@@ -50,6 +53,22 @@ def fields_of(model: Any) -> Mapping[str, Field] | None:
             for field in model.__attrs_attrs__
         }
     return None
+
+
+def attributes_of(model: object) -> Mapping[str, Field]:
+    """Return the fields of an instance, with the attributes that its class does not declare."""
+    type_: Any = type(model)
+    fields = fields_of(type_) or {}
+    own, extra = getattr(model, "__dict__", {}), _extra_fields(model)
+    if not extra and own.keys() <= fields.keys():
+        return fields
+    undeclared = {name: UNDECLARED for name in own if name not in fields}
+    return {**{name: Field((name,)) for name in extra}, **fields, **undeclared}
+
+
+def _extra_fields(model: object) -> dict[str, object]:
+    """Return the values that a pydantic model with `extra="allow"` keeps beside its fields."""
+    return getattr(model, "__pydantic_extra__", None) or {}
 
 
 def _pydantic(name: str, info: Any) -> Field:
@@ -95,6 +114,8 @@ def with_attributes(model: object, values: Mapping[str, object]) -> object:
             msgspec.structs.force_setattr(changed, name, value)
         elif name in getattr(model, "__private_attributes__", ()):
             setattr(changed, name, value)
+        elif name in _extra_fields(model):
+            changed.__pydantic_extra__[name] = value
         else:
             object.__setattr__(changed, name, value)
     return changed

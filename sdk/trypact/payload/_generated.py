@@ -8,34 +8,49 @@ a Try and its Cancel. A value counts as generated in these cases:
 * A hook has set it, the payload lacks it, and it looks like a time. Two decodings can read the same
   second or day from a clock.
 
-The other values that a hook sets are not kept, because they may be copies of secrets.
+The other values that a hook sets are not kept, because they may be copies of secrets. If the values
+exceed their limit, the largest of those that may be constant are left out, so that no guess fails a
+Try.
 
 The stored form is a JSON object that mirrors the request, and has only the generated values:
 `{"lines":{"0":{"id":"5f1c"}}}`. A value regains its type from the new value that it replaces.
 """
 
+import copy
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache
 from typing import Any, NamedTuple, get_args, get_origin
+from uuid import UUID
 
 from trypact._base_errors import PayloadError
-from trypact.payload._fields import ABSENT, Field, fields_of, has_hooks, with_attributes
+from trypact._protocol.limits import GENERATED_BYTES_MAX
+from trypact.payload._fields import (
+    ABSENT,
+    UNDECLARED,
+    Field,
+    attributes_of,
+    fields_of,
+    has_hooks,
+    with_attributes,
+)
 from trypact.payload._places import alternatives, field_types
 
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
-_PLAIN = (str, int, float, bool, type(None))
+_PLAIN = frozenset({str, int, float, bool, type(None)})
 _COLLECTIONS = (list, tuple, set, frozenset)
+_CONTAINERS = (dict, list, tuple)
 # A date, a time of day, or the seconds or milliseconds since 1970.
 _TIME = re.compile(
     r"(?<!\d)(20[2-9]\d-?[01]\d-?[0-3]\d|\d\d:\d\d:\d\d|(1[7-9]|2[01])\d{8}(\d{3})?(?!\d))"
 )
-_UNDECLARED = Field()
+# A longer text is a document that mentions a time.
+_TIME_CHARS_MAX = 64
 
 _Path = tuple[str, ...]
 
@@ -46,6 +61,11 @@ class _Candidate(NamedTuple):
     stored: object
     is_from_factory: bool
     is_missing: bool
+
+    @property
+    def may_be_from_clock(self) -> bool:
+        text = str(self.stored)
+        return self.is_missing and len(text) <= _TIME_CHARS_MAX and bool(_TIME.search(text))
 
 
 def may_generate(type_: Any) -> bool:
@@ -58,21 +78,38 @@ def generated_values(
 ) -> str:
     """Return the stored form of the generated values in a decoded payload; "" if it has none."""
     sent = json.loads(payload.decode("utf-8", "surrogatepass") or "null")
-    found = dict(_candidates(request, sent, _UNDECLARED, False, (), ()))
-    generated = {path for path, candidate in found.items() if candidate.is_from_factory}
-    if len(generated) < len(found) and _has_hooks(type_):
-        again = dict(_candidates(decode_again(), sent, _UNDECLARED, False, (), ()))
-        for path, candidate in found.items():
-            if candidate != again.get(path) or (
-                candidate.is_missing and _TIME.search(str(candidate.stored))
-            ):
-                generated.add(path)
+    found = dict(_candidates(request, sent))
+    if not found:
+        return ""
+    again = cache(lambda: dict(_candidates(decode_again(), sent)))
+    generated = {
+        path: one
+        for path, one in found.items()
+        if one.is_from_factory
+        or (_has_hooks(type_) and (one.may_be_from_clock or one != again().get(path)))
+    }
+    stored = _encoded(generated)
+    if len(stored) > GENERATED_BYTES_MAX:
+        guesses = [
+            path
+            for path, one in generated.items()
+            if one == again().get(path) and not (one.is_from_factory and one.may_be_from_clock)
+        ]
+        guesses.sort(key=lambda path: len(str((path, generated[path].stored))))
+        while guesses and len(stored) > GENERATED_BYTES_MAX:
+            for _ in range((len(guesses) + 1) // 2):
+                del generated[guesses.pop()]
+            stored = _encoded(generated)
+    return stored
+
+
+def _encoded(generated: Mapping[_Path, _Candidate]) -> str:
     tree: dict[str, Any] = {}
-    for path in filter(generated.__contains__, found):
+    for path, candidate in generated.items():
         node = tree
         for step in path[:-1]:
             node = node.setdefault(step, {})
-        node[path[-1]] = found[path].stored
+        node[path[-1]] = candidate.stored
     return json.dumps(tree, separators=(",", ":")) if tree else ""
 
 
@@ -134,27 +171,42 @@ def _generates(field: Field) -> bool:
 
 
 def _candidates(
-    value: Any, sent: Any, field: Field, is_from_factory: bool, path: _Path, outer: tuple[int, ...]
+    value: Any,
+    sent: Any,
+    is_from_factory: bool = False,
+    path: _Path = (),
+    outer: tuple[int, ...] = (),
 ) -> Iterator[tuple[_Path, _Candidate]]:
     """Yield the candidates in a value. `outer` has the ids of the values that contain it."""
-    if value is field.default or id(value) in outer:
-        return
-    is_from_factory = is_from_factory or (sent is ABSENT and _generates(field))
     if _has_parts(value):
-        for step, part, sent_part, declared in _parts(value, sent):
-            if type(part) not in _PLAIN or part != sent_part:
-                inside = (*path, step), (*outer, id(value))
-                yield from _candidates(part, sent_part, declared, is_from_factory, *inside)
+        outer = (*outer, id(value))
+        for step, part, sent_part, field in _parts(value, sent):
+            if not (part is field.default or _is_sent(part, sent_part) or id(part) in outer):
+                has_factory = is_from_factory or (sent_part is ABSENT and _generates(field))
+                yield from _candidates(part, sent_part, has_factory, (*path, step), outer)
     elif path and (stored := _stored(value)) is not ABSENT and stored not in (sent, []):
         yield path, _Candidate(stored, is_from_factory, sent is ABSENT or not sent)
 
 
+def _is_sent(value: Any, sent: Any) -> bool:
+    """Whether a simple value is the payload's own. This spares most requests a second decoding."""
+    model = type(value)
+    if model in _PLAIN:
+        return bool(value == sent)
+    if model is Decimal or model is UUID:
+        return bool(str(value) == sent or (model is Decimal and float(value) == sent))
+    if model is datetime:
+        with suppress(TypeError, ValueError):
+            return bool(value == datetime.fromisoformat(sent))
+    return False
+
+
 def _has_parts(value: object) -> bool:
     """Whether a value is stored in parts. A collection of simple values is stored whole."""
-    if isinstance(value, list | tuple):
-        return any(map(_has_parts, value))
     model: Any = type(value)
-    return isinstance(value, dict) or fields_of(model) is not None
+    if fields_of(model) is not None or isinstance(value, dict):
+        return True
+    return isinstance(value, list | tuple) and any(map(_has_parts, value))
 
 
 def _parts(value: Any, sent: Any) -> Iterator[tuple[str, Any, Any, Field]]:
@@ -162,17 +214,18 @@ def _parts(value: Any, sent: Any) -> Iterator[tuple[str, Any, Any, Field]]:
     # A list can also stand for a model, such as a struct with `array_like`.
     given = dict(enumerate(sent)) if isinstance(sent, list) else sent
     given = given if isinstance(given, dict) else {}
-    if isinstance(value, dict | list | tuple):
+    if isinstance(value, _CONTAINERS):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield str(key), item, given.get(key, given.get(str(key), ABSENT)), _UNDECLARED
+            yield str(key), item, given.get(key, given.get(str(key), ABSENT)), UNDECLARED
         return
-    model: Any = type(value)
-    fields = dict(fields_of(model) or {})
-    for name in getattr(value, "__dict__", ()):
-        fields.setdefault(name, _UNDECLARED)
-    for place, (name, field) in enumerate(fields.items()):
-        missing = None if name in getattr(value, "model_fields_set", ()) else ABSENT
-        sent_part = next((given[key] for key in (*field.keys, place) if key in given), missing)
+    for place, (name, field) in enumerate(attributes_of(value).items()):
+        for key in field.keys:
+            if key in given:
+                sent_part = given[key]
+                break
+        else:
+            missing = None if name in getattr(value, "model_fields_set", ()) else ABSENT
+            sent_part = given.get(place, missing)
         yield name, getattr(value, name, field.default), sent_part, field
 
 
@@ -209,7 +262,11 @@ def _restored(new: Any, stored: Any) -> Any:
         parts = {step: part for step, part, _, _ in _parts(new, ABSENT)}
         changed = {step: _restored(parts[step], stored[step]) for step in stored if step in parts}
         if isinstance(new, dict):
-            return {key: changed.get(str(key), item) for key, item in new.items()}
+            # A copy keeps the type of a Counter or a defaultdict.
+            restored = copy.copy(new)
+            for key, item in new.items():
+                restored[key] = changed.get(str(key), item)
+            return restored
         if isinstance(new, list | tuple):
             return _collection(new, list((parts | changed).values()))
         return with_attributes(new, changed)

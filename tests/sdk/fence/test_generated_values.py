@@ -3,6 +3,7 @@
 import itertools
 import json
 import threading
+from collections import Counter
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -96,6 +97,13 @@ class Model(pydantic.BaseModel, frozen=True):
     _nonce: bytes = pydantic.PrivateAttr(default_factory=lambda: new_id().bytes)
 
 
+class Open(pydantic.BaseModel, extra="allow"):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def add_id(cls, sent):
+        return {"id": new_id().hex} | sent
+
+
 @attrs.frozen
 class Attributes:
     id: UUID = attrs.field(factory=new_id)
@@ -112,6 +120,7 @@ REQUESTS = {
     "dataclass": (Cart, {"lines": [LINE, LINE], "by_name": {"a": LINE, "b": None}, "ignored": 0}),
     "hook": (Hooked, {"card": "4111 1111 1111 1111", "replaced": 0}),
     "pydantic": (Model, {"line": LINE, "token": ""}),
+    "extra fields": (list[Open], [{"note": "a"}]),
     "msgspec and attrs": (Struct, {"inner": [{}, {}]}),
     "list of a union": (list[int | Line], [1, LINE]),
 }
@@ -271,6 +280,71 @@ def test_branch_finishes_when_a_deploy_changes_its_generated_fields(fence):
         tried = new_try(MOVE, LINE)
         assert answer_one(recording(fence, old)[0], tried) == Ok()
         assert answer_one(recording(fence, new)[0], then("cancel", tried)) == Ok()
+
+
+def test_generated_mapping_keeps_its_type(fence):
+    @dataclass
+    class Tally:
+        counts: dict[str, int] = field(default_factory=lambda: Counter(a=next(NUMBERS)))
+
+    participant, seen = recording(fence, Tally)
+    answer_one(participant, tried := new_try(MOVE, {}))
+    answer_one(participant, then("cancel", tried))
+
+    assert repr(seen[0]) == repr(seen[1])
+
+
+def test_class_that_only_checks_its_values_is_decoded_once(fence):
+    checked = []
+
+    @dataclass
+    class Checked:
+        at: datetime
+        price: Decimal
+
+        def __post_init__(self):
+            checked.append(self)
+
+    payload = {"at": "2027-03-01T09:00:00Z", "price": 19.9}
+    assert answer_one(recording(fence, Checked)[0], new_try(MOVE, payload)) == Ok()
+    assert len(checked) == 1
+
+
+@on(["sqlite"])
+def test_fence_keeps_no_derived_document_that_mentions_a_date(inventory):
+    @dataclass
+    class Letter:
+        text: str
+
+        def __post_init__(self):
+            self.capitals = self.text.upper()
+
+    letter = new_try(MOVE, {"text": "Paid on 2027-03-01. " * 10})
+    assert answer_one(recording(inventory.fence, Letter)[0], letter) == Ok()
+    assert inventory.sql(REASONS) == [("",)]
+
+
+def test_values_that_may_be_constant_do_not_exceed_the_limit(fence):
+    @dataclass
+    class Stay:
+        arrival: date
+        discount: Decimal = field(default_factory=lambda: Decimal("0.00"))
+
+        def __post_init__(self):
+            self.due = self.arrival + timedelta(days=30)
+
+    @dataclass
+    class Tour:
+        stays: list[Stay]
+        stamp: Stamp = field(default_factory=Stamp)
+        id: UUID = field(default_factory=new_id)
+
+    participant, seen = recording(fence, Tour)
+    tried = new_try(MOVE, {"stays": [{"arrival": "2027-03-01"}] * 2500})
+
+    assert answer_one(participant, tried) == Ok()
+    assert answer_one(participant, then("cancel", tried)) == Ok()
+    assert seen[0] == seen[1]
 
 
 def test_try_fails_when_its_generated_values_exceed_the_limit(fence):
