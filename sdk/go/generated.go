@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 )
@@ -16,11 +17,15 @@ import (
 var looksLikeTime = regexp.MustCompile(
 	`(^|\D)(20[2-9]\d-?[01]\d-?[0-3]\d|\d\d:\d\d:\d\d|(1[7-9]|2[01])\d{8}(\d{3})?($|\D))`)
 
+// The limit of trypact_generated.
+const generatedBytesMax = 60 * 1024
+
 // generatedValues are JSON values by their paths, such as "/lines/0/id".
 type generatedValues map[string]json.RawMessage
 
 // findGenerated returns the values that a payload lacks, and that differ in a second decoding or look
-// like a time. Two decodings can read the same second or day from a clock.
+// like a time. Two decodings can read the same second or day from a clock. Such a time is only a
+// guess, so the largest ones are left out if they would fail the Try.
 func findGenerated[P any](call Envelope, payload *P) generatedValues {
 	if call.Operation == OperationDeliver || !hasOwnDecoder(reflect.TypeOf(payload)) {
 		return nil
@@ -32,12 +37,29 @@ func findGenerated[P any](call Envelope, payload *P) generatedValues {
 	var second P
 	_ = unmarshal(call.Payload, &second)
 	again := addedValues(call.Payload, &second)
+	var guesses []string
 	for path, value := range found {
-		if string(value) == string(again[path]) && !looksLikeTime.Match(value) {
+		switch {
+		case string(value) != string(again[path]):
+		case looksLikeTime.Match(value):
+			guesses = append(guesses, path)
+		default:
+			delete(found, path)
+		}
+	}
+	size := func(path string) int { return len(path) + len(found[path]) }
+	slices.SortFunc(guesses, func(a, b string) int { return size(a) - size(b) })
+	for ; len(guesses) > 0 && !found.fit(); guesses = guesses[:len(guesses)/2] {
+		for _, path := range guesses[len(guesses)/2:] {
 			delete(found, path)
 		}
 	}
 	return found
+}
+
+func (values generatedValues) fit() bool {
+	encoded, _ := json.Marshal(values)
+	return len(encoded) <= generatedBytesMax
 }
 
 // keepGenerated stores the generated values of a Try, and restores them in a Confirm or Cancel.

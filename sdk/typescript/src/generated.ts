@@ -8,6 +8,11 @@ import { ExactDecimal } from "./json.js";
 // A date, a time of day, or the seconds or milliseconds since 1970.
 const TIME = /(?<!\d)(20[2-9]\d-?[01]\d-?[0-3]\d|\d\d:\d\d:\d\d|(1[7-9]|2[01])\d{8}(\d{3})?(?!\d))/;
 
+// A longer text is a document that mentions a time.
+const TIME_CHARS_MAX = 64;
+// The limit of trypact_generated.
+const BYTES_MAX = 60 * 1024;
+
 /** The texts of simple values by their paths, such as "/lines/0/id". */
 type Texts = Map<string, string>;
 
@@ -16,7 +21,8 @@ type Texts = Map<string, string>;
  * payload in place.
  *
  * A value is generated if the payload lacks it, and it differs in a second run of `parse` or looks
- * like a time. Two runs can read the same second or day from a clock.
+ * like a time. Two runs can read the same second or day from a clock. Such a time is only a guess,
+ * so the largest ones are left out if they would fail the Try.
  */
 export class GeneratedValues {
   readonly #sent: Texts;
@@ -33,14 +39,20 @@ export class GeneratedValues {
     const given = [...this.#sent].filter(([, text]) => text);
     const names = new Set(given.map(([path]) => nameOf(path)));
     const texts = new Set(this.#sent.values());
-    const isClock = (path: string, text: string) => TIME.test(text) && !names.has(nameOf(path));
+    const isClock = (path: string, text: string) =>
+      text.length <= TIME_CHARS_MAX && TIME.test(text) && !names.has(nameOf(path));
     const added = changed.filter(([path, text]) => !texts.has(text) || isClock(path, text));
     if (!added.length) return undefined;
     const again = textsOf(await parseAgain());
-    const generated = added.filter(
-      ([path, text]) => text !== again.get(path) || isClock(path, text),
-    );
-    return generated.length ? JSON.stringify(Object.fromEntries(generated)) : undefined;
+    const varying = added.filter(([path, text]) => text !== again.get(path));
+    let guesses = added
+      .filter(([path, text]) => text === again.get(path) && isClock(path, text))
+      .sort((one, other) => one.join().length - other.join().length);
+    const encoded = () => JSON.stringify(Object.fromEntries([...varying, ...guesses]));
+    while (guesses.length && Buffer.byteLength(encoded()) > BYTES_MAX) {
+      guesses = guesses.slice(0, Math.floor(guesses.length / 2));
+    }
+    return varying.length || guesses.length ? encoded() : undefined;
   }
 }
 

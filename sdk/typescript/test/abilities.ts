@@ -200,8 +200,9 @@ serve(
     await write(db, call, line.id + at.getTime());
     return pend === call.operation ? PENDING : undefined;
   },
-  ({ pend }: any) => ({
+  ({ pend, stays = [] }: any) => ({
     pend,
+    stays: stays.map(({ from }: any) => ({ arrival: new Date(from) })),
     line: { id: Math.floor(Math.random() * 2 ** 40) },
     at: new Date(Math.floor(Date.now() / 1000) * 1000),
   }),

@@ -227,6 +227,16 @@ type generated struct {
 	Pend   string
 	ID     int64
 	Second int64
+	Stays  []stay
+}
+
+type stay struct{ Arrival string }
+
+func (s *stay) UnmarshalJSON(data []byte) error {
+	var sent struct{ From string }
+	err := json.Unmarshal(data, &sent)
+	s.Arrival = sent.From
+	return err
 }
 
 func (g *generated) UnmarshalJSON(data []byte) error {

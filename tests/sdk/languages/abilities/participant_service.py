@@ -48,6 +48,10 @@ class Generated:
     pend: str
     id: int = field(default_factory=lambda: secrets.randbits(40))
     second: int = field(default_factory=lambda: now_us() // 1_000_000)
+    stays: list[dict[str, str]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.arrivals = [{"arrival": stay["from"]} for stay in self.stays]
 
 
 @dataclass

@@ -12,8 +12,8 @@ Each service has the same handlers for all kinds of these actions:
   the first adds `tip` (default 0) and `fee` (default 1) to `cents`. The others read `amount`
   instead of `cents`, from the payload and from the Try's result.
 * `library.generated` inserts the sum of a random id and the current second, which its payload's
-  type generates. It is pending in the operation `pend`. Go and Java also serve it with batch
-  handlers, as the saga step `library.generated_batch`.
+  type generates. That type also renames the date `from` in each of `stays`. It is pending in the
+  operation `pend`. Go and Java also serve it with batch handlers, as `library.generated_batch`.
 * `library.store_TYPE` is described in ../values.py. A library first sends the payload through its
   client to `python.echo`.
 * `library.read` inserts the results of the steps that its payload lists into `received`. A message

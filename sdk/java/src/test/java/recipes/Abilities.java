@@ -2,6 +2,7 @@ package recipes;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.fasterxml.jackson.annotation.JsonAlias;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.zaxxer.hikari.HikariDataSource;
 import java.io.IOException;
@@ -53,7 +54,14 @@ public final class Abilities {
     public long fee = 1;
   }
 
+  public record Stay(@JsonAlias("from") String arrival) {
+    public List<String> getNights() {
+      return List.of(arrival);
+    }
+  }
+
   public static class Generated {
+    public List<Stay> stays = List.of();
     public String pend = "";
     public UUID id = UUID.randomUUID();
     public Long second = Instant.now().getEpochSecond();

@@ -1,10 +1,14 @@
 package trypact.participant;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -21,7 +25,8 @@ import trypact.internal.jdbc.Routines;
  * <p>Each operation decodes its payload again, so a Cancel would get another id or time than its
  * Try. The fence therefore keeps the Try's values. A value is generated if the payload lacks it,
  * and it differs in a second decoding or looks like a time. Two decodings can read the same second
- * or day from a clock.
+ * or day from a clock. Such a time is only a guess, so the largest ones are left out if they would
+ * fail the Try.
  */
 final class GeneratedValues<P> {
   // A date, a time of day, or the seconds or milliseconds since 1970. A mapper can also write a
@@ -30,6 +35,8 @@ final class GeneratedValues<P> {
       Pattern.compile(
           "(?<!\\d)(20[2-9]\\d(-?[01]\\d-?[0-3]\\d|,\\d\\d?,\\d)|\\d\\d:\\d\\d:\\d\\d"
               + "|(1[7-9]|2[01])\\d{8}(\\d{3})?(?!\\d))");
+  // The limit of trypact_generated.
+  private static final int BYTES_MAX = 60 * 1024;
 
   /** A property of the decoded payload that an object in the JSON lacks. */
   private record Added(ObjectNode object, String name, String path, JsonNode value) {}
@@ -52,9 +59,34 @@ final class GeneratedValues<P> {
     sent = isOnlyCall ? Json.MAPPER.missingNode() : request.payloadAsJson();
     generated = addedBy(payload);
     if (!generated.isEmpty()) {
-      Map<String, Added> again = addedBy(request.payload(payloads, type));
-      generated.values().removeIf(added -> isConstant(added, again.get(added.path)));
+      removeConstants(addedBy(request.payload(payloads, type)));
     }
+  }
+
+  private void removeConstants(Map<String, Added> again) {
+    List<Added> guesses = new ArrayList<>();
+    for (Added second : again.values()) {
+      Added first = generated.get(second.path);
+      if (first != null && first.value.equals(second.value)) {
+        if (TIME.matcher(first.value.toString()).find()) {
+          guesses.add(first);
+        } else {
+          generated.remove(first.path);
+        }
+      }
+    }
+    guesses.sort(Comparator.comparingInt(added -> (added.path + added.value).length()));
+    while (!guesses.isEmpty() && encoded().getBytes(UTF_8).length > BYTES_MAX) {
+      List<Added> largest = guesses.subList(guesses.size() / 2, guesses.size());
+      largest.forEach(added -> generated.remove(added.path));
+      largest.clear();
+    }
+  }
+
+  private String encoded() {
+    ObjectNode own = Json.MAPPER.createObjectNode();
+    generated.forEach((path, added) -> own.set(path, added.value));
+    return own.toString();
   }
 
   boolean isEmpty() {
@@ -71,33 +103,43 @@ final class GeneratedValues<P> {
     if (isEmpty()) {
       return payload;
     }
-    ObjectNode own = Json.MAPPER.createObjectNode();
-    generated.forEach((path, added) -> own.set(path, added.value));
-    String stored = Routines.call(db, "generated", request.forRoutines(), own.toString());
+    String stored = Routines.call(db, "generated", request.forRoutines(), encoded());
     return stored == null ? payload : restored(Json.MAPPER.readTree(stored));
   }
 
+  /**
+   * Decodes the payload with the Try's values. It adds only those that differ, because the others
+   * may belong to an alias or a getter, and Jackson would then reject them or set them twice.
+   */
   private P restored(JsonNode ofTry) throws IOException {
     P restored = payload;
-    var byName =
+    var properties =
         generated.values().stream()
             .filter(added -> ofTry.has(added.path))
             .collect(Collectors.groupingBy(Added::name));
-    for (List<Added> property : byName.values()) {
+    // Each decoding reads the clock again, so the remaining values are compared again.
+    for (String name; (name = differing(properties, restored, ofTry)) != null; ) {
+      List<Added> property = properties.remove(name);
       property.forEach(added -> added.object.set(added.name, ofTry.get(added.path)));
       try {
         restored = payloads.read(sent.toString(), type);
-      } catch (Payloads.Mismatch onlyGetter) {
+      } catch (IOException onlyGetter) {
         property.forEach(added -> added.object.remove(added.name));
       }
     }
     return restored;
   }
 
-  private static boolean isConstant(Added first, Added second) {
-    return second != null
-        && first.value.equals(second.value)
-        && !TIME.matcher(first.value.toString()).find();
+  /** Returns the name of a property that lacks the value of the Try, or null. */
+  private String differing(Map<String, List<Added>> properties, P decoded, JsonNode ofTry)
+      throws IOException {
+    JsonNode read = Json.MAPPER.readTree(payloads.write(decoded));
+    return properties.values().stream()
+        .flatMap(List::stream)
+        .filter(added -> !read.at(added.path).equals(ofTry.get(added.path)))
+        .map(Added::name)
+        .findAny()
+        .orElse(null);
   }
 
   private Map<String, Added> addedBy(P decoded) {
