@@ -69,6 +69,7 @@ UPSERT = "INSERT INTO account (id, n) {} ON DUPLICATE KEY UPDATE n = {}"
 ON_CONFLICT = "INSERT INTO account (id, n) {} ON CONFLICT (id) DO UPDATE SET n = {}"
 JOINED = "UPDATE account SET n = {} FROM {} WHERE id = 1"
 INSERTED = "INSERT INTO account (id, n) {}"
+SHADOWING = "WITH old AS (SELECT n FROM bank), bank AS (SELECT n FROM old)"
 # Whether each statement would compute NULL from a null `:tip`, which reaches it by another name.
 FOLLOWED = [
     ("mysql", UPSERT.format("VALUES (1, 0), (2, :tip)", "n + VALUES(n)"), True),
@@ -92,6 +93,12 @@ FOLLOWED = [
     ("postgresql", JOINED.format("n + b", "(SELECT COALESCE(:tip, 0) AS b) AS new"), False),
     ("postgresql", JOINED.format("n + b", "(SELECT :tip AS b) AS new") + " AND b > 0", False),
     ("postgresql", JOINED.format("n + b", "(SELECT :tip AS b WHERE :tip IS NOT NULL) new"), False),
+    (
+        "postgresql",
+        JOINED.format("n + s", "(SELECT sum(b) s FROM (VALUES (1), (:tip)) v (b)) x"),
+        False,
+    ),
+    ("postgresql", INSERTED.format(f"{SHADOWING} SELECT :tip, n FROM bank"), False),
     ("postgresql", JOINED.format("(SELECT 1 + b FROM bank)", "(SELECT :tip AS b) AS new"), False),
 ]
 

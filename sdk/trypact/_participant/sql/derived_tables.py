@@ -73,11 +73,22 @@ def _sources_of(query: Node) -> list[Node]:
     return [*target, *(clause.this for clause in clauses)]
 
 
+def _ctes_in_scope(node: Node) -> Iterator[Node]:
+    """Yield the queries of WITH that a node can read, which excludes those after its own."""
+    while parent := node.parent:
+        if isinstance(parent, exp.With):
+            yield from parent.expressions[: node.index]
+        else:
+            clauses = (each for each in parent.iter_expressions() if isinstance(each, exp.With))
+            yield from (cte for each in clauses if each is not node for cte in each.expressions)
+        node = parent
+
+
 def _columns_of(source: Node, reader: Node) -> dict[str, list[Node]]:
     """Return the expressions of a derived table by column; none if it contains its reader."""
     names = source.alias_column_names
     if isinstance(source, exp.Table) and not source.db:
-        ctes = source.root().find_all(exp.CTE)
+        ctes = _ctes_in_scope(source)
         source = next((cte for cte in ctes if cte.alias.lower() == source.name.lower()), source)
         names = names or source.alias_column_names
     if any(node is reader for node in source.walk()):

@@ -364,13 +364,14 @@ class _Reader:
         value = _any_of(list(map(self._expression, origins_of(column, queries))))
         if not value.parameters():
             return None
-        # A condition may exclude the rows in which the value is null, so no null is proven then.
+        # A condition or an aggregate may skip the rows with a null, so no null is proven then.
         names = {column.name.lower(), *((_PREFIX + name).lower() for name in value.parameters())}
         joins = filter(None, (join.args.get("on") for join in self._root.find_all(exp.Join)))
         conditions = (*self._root.find_all(exp.Where, exp.Having), *joins)
         tested = (node for one in conditions for node in one.find_all(exp.Column, exp.Placeholder))
-        may_be_filtered = any(node.name.lower() in names for node in tested)
-        return Expression(Form.CALL, "COALESCE", (value, _NOTHING)) if may_be_filtered else value
+        if column.find_ancestor(exp.AggFunc) or any(node.name.lower() in names for node in tested):
+            return Expression(Form.CALL, "COALESCE", (value, _NOTHING))
+        return value
 
     def _scope_of(self, column: Node) -> Iterator[TableName]:
         """Yield the tables to which a column can belong, from the innermost query outwards."""
