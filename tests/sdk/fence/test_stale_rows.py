@@ -372,6 +372,21 @@ def test_own_change_of_a_loaded_row_costs_one_more_run(bank: Bank) -> None:
 
 
 @on(ALL)
+def test_own_change_of_another_row_in_each_run_costs_two_more_runs(bank: Bank) -> None:
+    def take_any_account(orm: Orm) -> None:
+        account = orm.get(10 + bank.runs)
+        orm.sql(OWN_UPDATE.format(account.id))
+        account.score = 1
+        orm.save(account, "score")
+
+    for run in range(1, RUNS_MAX + 1):
+        bank.commit(f"INSERT INTO account (id, cents) VALUES ({10 + run}, 0)")
+
+    assert (bank.run(take_any_account), bank.runs) == (Ok(), 3)
+    assert bank.value("SELECT SUM(cents) FROM account WHERE id > 10") == 5
+
+
+@on(ALL)
 def test_change_that_the_guard_does_not_see_costs_at_most_two_more_runs(bank: Bank) -> None:
     def handler(orm: Orm) -> None:
         account = orm.get()

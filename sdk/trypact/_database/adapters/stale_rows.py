@@ -12,6 +12,7 @@ it never rejects a call, and the next run is arranged to succeed for either caus
 * It compares them before the handler's next statement, which might change them.
 * If a row is stale again, later runs lock the rows before the handler begins, and need no
   comparison. This also covers values that never compare as equal.
+* If another row is stale, later runs compare each row of its table before the next statement.
 
 A rerun thus takes its locks earlier than a first run does. If the handler locks something else
 between a load and its write, the two could deadlock. So such a first run does not wait for the row,
@@ -69,8 +70,8 @@ class Reruns:
         self.rows: dict[Row, tuple[str, ...]] = {}
         # The number of the statement before which a run locks these rows; None in the first run.
         self.lock_before: int | None = None
-        # The sources of those that no longer exist. The handler may insert them with new keys.
-        self.vanished: set[RowSource] = set()
+        # The sources in which each run may use other rows, such as new or random ones.
+        self.varying: set[RowSource] = set()
 
     def checked(self, handler: Callable[..., ResultT]) -> Callable[..., ResultT]:
         """Return a handler for `guard_handler`, which then raises StaleRows after a stale run."""
@@ -162,6 +163,13 @@ class RowChecks:
         if reruns.lock_before is not None:
             is_stale_again = not self._stale.isdisjoint(reruns.rows)
             first = _START if is_stale_again else min(first, reruns.lock_before)
+            reruns.varying.update(
+                loaded.row.source
+                for loaded in self._compared
+                if loaded.row in self._stale
+                and loaded.row not in reruns.rows
+                and loaded.statement < self._locking_statement
+            )
         reruns.lock_before = first
         reruns.rows |= {loaded.row: tuple(loaded.values) for loaded in self._compared}
         raise StaleRows from None
@@ -199,7 +207,7 @@ class RowChecks:
             loaded.statement = earlier.statement
             loaded.current_at = min(earlier.current_at, current_at)
         self._loaded[state] = loaded
-        if row in self._reruns.rows or row.source in self._reruns.vanished:
+        if row in self._reruns.rows or row.source in self._reruns.varying:
             self._due.append(loaded)
 
     def note_computed(self, state: object, values: Iterable[tuple[str, object]]) -> None:
@@ -266,7 +274,7 @@ class RowChecks:
         found: dict[Row, Sequence[object]] = {}
         for names, rows in groupby(reruns.rows, reruns.rows.__getitem__):
             found |= self._reader.read(list(rows), names, Lock.WAIT)
-        reruns.vanished.update(row.source for row in reruns.rows if row not in found)
+        reruns.varying.update(row.source for row in reruns.rows if row not in found)
         reruns.rows = {row: names for row, names in reruns.rows.items() if row in found}
         return found
 
