@@ -115,6 +115,12 @@ def refusing_afterwards(bank: Bank, orm: Orm) -> None:
         raise trypact.Refuse("stale")
 
 
+def through_a_repository(bank: Bank, orm: Orm) -> None:
+    cents = orm.get().cents
+    bank.interfere()
+    orm.save_values(1, cents=cents - 1)
+
+
 def in_bulk(bank: Bank, orm: Orm) -> None:
     accounts = [orm.get(1), orm.get(2)]
     bank.interfere()
@@ -127,7 +133,7 @@ def in_bulk(bank: Bank, orm: Orm) -> None:
 def test_handler_runs_again_when_its_row_has_changed(bank: Bank) -> None:
     handlers = (
         *(unlocked, locked_too_late, loaded_on_access, after_an_own_update),
-        *(catching_everything, refusing_afterwards, in_bulk),
+        *(catching_everything, refusing_afterwards, through_a_repository, in_bulk),
     )
     results = {}
     for handler in handlers:
@@ -172,6 +178,18 @@ def test_deleted_entity_is_paid_out_once(bank: Bank, other: str, paid: list[int]
             orm.delete(account)
 
     assert (bank.run(close), payouts, bank.value()) == (Ok(), paid, None)
+
+
+@on(POSTGRESQL)
+def test_second_load_is_stale_although_the_row_has_its_first_values_again(bank: Bank) -> None:
+    def handler(orm: Orm) -> None:
+        orm.get()
+        bank.interfere()
+        account = orm.get()
+        bank.interfere("UPDATE account SET cents = 100")
+        debit(orm, account)
+
+    assert (bank.run(handler), bank.value()) == (Ok(), 99)
 
 
 @on(POSTGRESQL)
@@ -329,6 +347,15 @@ def test_locked_or_computed_values_are_not_compared(bank: Bank, comparisons: lis
 
     assert [bank.run(handler) for handler in handlers] == [Ok()] * len(handlers)
     assert (bank.value(), comparisons) == (100 - len(handlers), [])
+
+
+@on(ALL)
+def test_repository_that_saves_a_row_twice_causes_no_second_run(bank: Bank) -> None:
+    def handler(orm: Orm) -> None:
+        for _ in range(2):
+            orm.save_values(1, cents=orm.get().cents - 1)
+
+    assert (bank.run(handler), bank.runs, bank.value()) == (Ok(), 1, 98)
 
 
 @on(ALL)

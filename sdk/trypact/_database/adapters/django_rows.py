@@ -145,8 +145,8 @@ def _before_update(
         ]
         computed = [name for name in written if hasattr(values.get(name), "resolve_expression")]
         checks.forget(instance._state, computed)
-        if len(computed) < len(written):
-            overwriting.append((instance._state, instance.pk))
+        if len(computed) < len(written) and isinstance(instance.pk, Hashable):
+            overwriting.append((instance._state, _row_of(instance)))
     checks.before_write(overwriting)
 
 
@@ -181,8 +181,8 @@ def _deleting(method: Method) -> Method:
     def delete(self: Model, using: str | None = None, *others: object, **options: object) -> object:
         if running_checks():
             alias = using or router.db_for_write(type(self), instance=self)
-            if checks := _checks_on(alias):
-                checks.before_write([(self._state, self.pk)])
+            if (checks := _checks_on(alias)) and isinstance(self.pk, Hashable):
+                checks.before_write([(self._state, _row_of(self))])
         return method(self, using, *others, **options)
 
     return delete

@@ -1,7 +1,7 @@
 """Reports to `stale_rows` what the ORM of SQLAlchemy loads and writes."""
 
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from sqlalchemy import ClauseElement, Column, Connection, Select, bindparam, event, select
@@ -65,7 +65,7 @@ _tables_of = lru_cache(maxsize=None)(_MappedTables)
 def listen_to_entities() -> None:
     """Listen to the entities of all mappers. Call it only once."""
     # First, because the application's listeners may change the loaded values.
-    event.listen(Mapper, "load", _on_load, raw=True, insert=True)
+    event.listen(Mapper, "load", partial(_on_load, is_new=True), raw=True, insert=True)
     event.listen(Mapper, "refresh", _on_load, raw=True, insert=True)
     event.listen(Mapper, "after_insert", _after_insert, raw=True)
     event.listen(Mapper, "before_update", _before_update, raw=True)
@@ -73,7 +73,11 @@ def listen_to_entities() -> None:
 
 
 def _on_load(
-    state: InstanceState[Any], context: object, names: Collection[str] | None = None
+    state: InstanceState[Any],
+    context: object,
+    names: Collection[str] | None = None,
+    *,
+    is_new: bool = False,
 ) -> None:
     if (checks := running_checks()) is None:
         return
@@ -82,7 +86,10 @@ def _on_load(
     if isinstance(context, QueryContext):
         # The latest statement may be another query, if the handler has delayed reading this result.
         is_locking = getattr(context.query, "_for_update_arg", None) is not None
-        checks.note_load(state, Row(tables, state.identity), values, is_locking=is_locking)
+        # A session forgets an unused entity, so `get` and `merge` load its row again.
+        is_replacement = is_new and not (is_locking or context.populate_existing)
+        row = Row(tables, state.identity)
+        checks.note_load(state, row, values, is_locking=is_locking, is_replacement=is_replacement)
     elif names is not None:
         # The session has applied an `update()` to its entities.
         checks.note_computed(state, values)
@@ -102,12 +109,12 @@ def _before_update(mapper: Mapper[Any], connection: Connection, state: InstanceS
     computed = {name for name in modified if _is_sql(state.dict.get(name))}
     checks.forget(state, computed)
     if any(state.attrs[name].history.has_changes() for name in modified - computed):
-        checks.before_write([(state, state.identity)])
+        checks.before_write([(state, Row(_tables_of(mapper), state.identity))])
 
 
 def _before_delete(mapper: Mapper[Any], connection: Connection, state: InstanceState[Any]) -> None:
     if checks := running_checks(connection):
-        checks.before_write([(state, state.identity)])
+        checks.before_write([(state, Row(_tables_of(mapper), state.identity))])
 
 
 def _is_sql(value: object) -> bool:

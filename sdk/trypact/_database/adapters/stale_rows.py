@@ -23,7 +23,7 @@ the same values.
 """
 
 import pickle
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
@@ -44,6 +44,8 @@ ResultT = TypeVar("ResultT")
 
 # After as many runs with a stale row, the call is postponed.
 RUNS_MAX = 5
+# A run remembers this many rows without their entities, since a handler may stream a whole table.
+_REMEMBERED_MAX = 10_000
 # Statements are numbered from 1, so this number precedes all of them.
 _START = 0
 _IMMUTABLE = frozenset(
@@ -101,6 +103,20 @@ class _Loaded:
     statement: int
     # The values are current if the row has been locked since the statement with this number.
     current_at: int
+    # Whether the run has seen two versions of the row, and may have used either.
+    is_ambiguous: bool = False
+
+    def matches(self, current: Sequence[object]) -> bool:
+        """Whether the row has all values that the run may have used."""
+        return not self.is_ambiguous and _are_equal(self.values.values(), current)
+
+    def replace(self, lost: "_Loaded") -> None:
+        """Stand also for an earlier load of the row, whose entity no longer exists."""
+        self.is_ambiguous = lost.is_ambiguous or not all(
+            _is_equal(value, self.values.get(name, value)) for name, value in lost.values.items()
+        )
+        self.values = lost.values | self.values
+        self.statement, self.current_at = lost.statement, lost.current_at
 
 
 class RowChecks:
@@ -119,6 +135,8 @@ class RowChecks:
         self.has_open_result = False
         # By the ORM's state of each entity. An ORM may rely on the collection of unused entities.
         self._loaded: WeakKeyDictionary[object, _Loaded] = WeakKeyDictionary()
+        # The latest load of each row, for a handler that copies its values into other objects.
+        self._latest: dict[Row, _Loaded] = {}
         # The statement since which each row is locked, and that of each savepoint.
         self._locked: dict[Row, int] = {}
         self._savepoints: dict[str, int] = {}
@@ -141,7 +159,7 @@ class RowChecks:
             self._compare([each for each in due if not self._is_current(each)], Lock.WAIT)
         self._statement += 1
         self._text = text
-        if self._loaded and may_lock(text, is_mysql=self._is_mysql):
+        if self._latest and may_lock(text, is_mysql=self._is_mysql):
             self._locking_statement = self._statement
         if self._statement == self._reruns.lock_before:
             self._lock_earlier_rows()
@@ -183,6 +201,7 @@ class RowChecks:
         values: Iterable[tuple[str, object]],
         *,
         is_locking: bool = True,
+        is_replacement: bool = False,
     ) -> None:
         """Remember the attributes that the latest statement has loaded into an entity.
 
@@ -191,6 +210,8 @@ class RowChecks:
             row: the row of the entity.
             values: the name and the value of each attribute.
             is_locking: False if the ORM knows that its query has requested no lock.
+            is_replacement: whether the ORM would have returned an earlier entity of the row, if it
+                still had one. The handler may then write what it has read from that entity.
         """
         if self.has_open_result:
             current_at = _START
@@ -206,7 +227,12 @@ class RowChecks:
             loaded.values = earlier.values | loaded.values
             loaded.statement = earlier.statement
             loaded.current_at = min(earlier.current_at, current_at)
+            loaded.is_ambiguous = earlier.is_ambiguous
+        elif is_replacement and (lost := self._latest.get(row)) and not self._is_current(lost):
+            loaded.replace(lost)
         self._loaded[state] = loaded
+        if len(self._latest) < _REMEMBERED_MAX:
+            self._latest[row] = loaded
         if row in self._reruns.rows or row.source in self._reruns.varying:
             self._due.append(loaded)
 
@@ -225,16 +251,16 @@ class RowChecks:
             for name in names:
                 loaded.values.pop(name, None)
 
-    def before_write(self, entities: Iterable[tuple[object, Hashable]]) -> None:
-        """Lock and compare the rows of entities, each given as its state and its primary key.
+    def before_write(self, entities: Iterable[tuple[object, Row]]) -> None:
+        """Lock and compare the rows of entities, each given as its state and its row.
 
         Raises StaleRows if a wait for one of these rows could deadlock with a rerun.
         """
         unchecked = [
             loaded
-            for state, key in entities
-            if (loaded := self._loaded.get(state))
-            and loaded.row.key == key
+            for state, row in entities
+            if (loaded := self._loaded.get(state) or self._latest.get(row))
+            and loaded.row == row
             and loaded.row not in self._stale
             and not self._is_current(loaded)
         ]
@@ -263,7 +289,7 @@ class RowChecks:
             for loaded in group:
                 if loaded.row not in found:
                     has_all_rows = False
-                elif _are_equal(loaded.values.values(), found[loaded.row]):
+                elif loaded.matches(found[loaded.row]):
                     loaded.current_at = self._statement + 1
                     self._locked.setdefault(loaded.row, loaded.current_at)
         return has_all_rows
