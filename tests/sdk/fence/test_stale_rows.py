@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 import trypact
+from sqlalchemy.orm import Session
 from trypact._call import Ok
 from trypact._database.adapters.row_reader import RowReader
 from trypact._database.adapters.sql_text import locks_result
@@ -301,6 +302,26 @@ def test_effect_of_a_completer_runs_again(bank: Bank) -> None:
     on_worker(bank.fence, pending.commit, bank.fence, effect, None)
 
     assert (bank.value(), bank.runs) == (89, 2)
+
+
+@on(POSTGRESQL[:1])
+def test_entity_that_a_stale_run_has_inserted_is_not_dropped_silently(bank: Bank) -> None:
+    created_by_the_caller = Account(id=3, cents=0)
+
+    def effect(connection: sa.Connection) -> None:
+        bank.runs += 1
+        with Session(connection) as session:
+            session.add(created_by_the_caller)
+            unlocked(bank, SqlAlchemyOrm(session))
+            session.commit()
+
+    bank.run(lambda orm: trypact.PENDING)
+    bank.runs = 0
+    pending = _Pending("x0", "b", Operation.DELIVER, run_number=None)
+
+    with pytest.raises(trypact.errors.ParticipantError, match="earlier write was rolled back"):
+        pending.commit(bank.fence, effect, None)
+    assert bank.value() == 90
 
 
 @on(SQLALCHEMY)

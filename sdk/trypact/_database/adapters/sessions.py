@@ -334,8 +334,8 @@ class HandlerSessions:
             self._transaction.note_violation(_DISCARDED)
 
     def note_flush(self, session: Session) -> None:
-        """Remember the entities that the handler's session has written, in case of a rollback."""
-        if session is not self._sync:
+        """Remember the entities that a session has written in this transaction, for a rollback."""
+        if not self._is_joined(session):
             return
         modified = filter(partial(session.is_modified, include_collections=False), session.dirty)
         written = list(map(instance_state, (*session.new, *modified, *session.deleted)))
@@ -351,7 +351,7 @@ class HandlerSessions:
 
         A caller that retries only `execute`, instead of its whole view, passes such an entity.
         """
-        if session is not self._sync or state not in _rolled_back:
+        if state not in _rolled_back or not self._is_joined(session):
             return
         if state.has_identity:
             self._transaction.reject(
@@ -359,6 +359,10 @@ class HandlerSessions:
                 "create or load the entity again for each retry"
             )
         _rolled_back.discard(state)
+
+    def _is_joined(self, session: Session) -> bool:
+        """Whether a session is the handler's, or one that it has bound to its connection."""
+        return session is self._sync or session.bind is self._transaction.handle
 
     def watch(self, session: Session, *, begins: bool) -> None:
         """Record that the handler uses a session.
