@@ -52,8 +52,8 @@ final class StaleEntities implements EntityChecks {
     final Set<Row> rows = new LinkedHashSet<>();
     // The number of the method before which a run locks these rows.
     int lockBefore = NEVER;
-    // The entities whose rows no longer exist. The handler may insert them with new keys.
-    final Set<String> vanished = new HashSet<>();
+    // The entities of which each run may use other rows, such as new or random ones.
+    final Set<String> varying = new HashSet<>();
     // The entities whose rows cannot be locked or read.
     final Set<String> unsupported = new HashSet<>();
 
@@ -131,6 +131,9 @@ final class StaleEntities implements EntityChecks {
     Plan plan = earlier == null ? new Plan() : earlier;
     boolean isStaleAgain = stale.stream().anyMatch(plan.rows::contains);
     plan.lockBefore = isStaleAgain ? START : Math.min(plan.lockBefore, firstLoad);
+    stale.stream()
+        .filter(row -> earlier != null && !plan.rows.contains(row))
+        .forEach(row -> plan.varying.add(row.entityName()));
     plan.rows.addAll(locked);
     plan.unsupported.addAll(unsupported);
     plan.rows.removeIf(row -> plan.unsupported.contains(row.entityName()));
@@ -155,9 +158,9 @@ final class StaleEntities implements EntityChecks {
     if (lockedAtStart.contains(row) || earlier.unsupported.contains(row.entityName())) {
       return true;
     }
-    // A row that the handler has inserted is compared before the handler can change it. A row that
-    // a restriction hides from queries cannot be compared, and Hibernate notices a deleted row.
-    return earlier.vanished.contains(row.entityName())
+    // A row that the earlier runs lack is compared before the handler can change it. A row that a
+    // restriction hides from queries cannot be compared, and Hibernate notices a deleted row.
+    return earlier.varying.contains(row.entityName())
         && entry.getLoadedState() != null
         && comparisonOf(entry, true) != Comparison.DIFFERENT;
   }
@@ -216,7 +219,7 @@ final class StaleEntities implements EntityChecks {
     }
     for (Row row : earlier.rows) {
       if (!query(row, () -> rows.lock(row))) {
-        earlier.vanished.add(row.entityName());
+        earlier.varying.add(row.entityName());
       } else if (method == START) {
         lockedAtStart.add(row);
       }

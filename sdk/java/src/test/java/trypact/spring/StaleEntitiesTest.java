@@ -449,6 +449,21 @@ class StaleEntitiesTest {
   }
 
   @Test
+  void ownChangeOfAnotherRowInEachRunCostsTwoMoreRuns() throws Exception {
+    database.query("INSERT INTO purse (id, cents) VALUES (11, 50), (12, 50), (13, 50), (14, 50)");
+    check(
+        3,
+        "SELECT sum(cents) FROM purse WHERE id > 10",
+        "199",
+        () -> {
+          int id = 10 + runs.get();
+          Purse purse = entities.find(Purse.class, id);
+          sql(DEBIT + " WHERE id = " + id);
+          purse.cents--;
+        });
+  }
+
+  @Test
   void rowThatARestrictionHidesCostsOneMoreRun() throws Exception {
     database.query("UPDATE seat SET sold = -1");
     check(
