@@ -28,7 +28,7 @@ from trypact._database.errors import driver_message, is_outage
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
 from trypact._ids import new_xid
-from trypact._masked_errors import masked
+from trypact._masked_errors import masked, secrets_in
 from trypact._protocol.text import shorten
 from trypact._validation import require_number
 from trypact.errors import TrypactError
@@ -369,7 +369,7 @@ class Relay:
             async with asyncio.timeout(self._config.publish_timeout):
                 results = list(await self._publisher.publish(messages))
             if len(results) == len(messages):
-                return results
+                return list(map(_without_secrets, results, messages))
             reason = f"the publisher returned {len(results)} results for {len(messages)} messages"
         except TimeoutError:
             reason = f"the publisher did not respond within {self._config.publish_timeout} s"
@@ -545,3 +545,10 @@ async def _wait(event: asyncio.Event, seconds: float) -> None:
             await event.wait()
     except TimeoutError:
         return
+
+
+def _without_secrets(result: PublishResult, message: Message) -> PublishResult:
+    """Mask the reason of a failure, in which a destination may quote the message."""
+    if isinstance(result, Failed | Unknown):
+        return type(result)(secrets_in([message.payload]).mask(str(result.reason)))
+    return result

@@ -14,13 +14,14 @@ import trypact
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from sqlalchemy import text
+from sqlalchemy import event, text
 from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import Session
 from trypact._masked_errors import masked
 from trypact.contrib.otel import ClientSpans, HandlerSpans
 from trypact.fence import SqlAlchemyFence, after_transaction, sqlite_engine
 from trypact.inbox import Consumer, Inbox
-from trypact.outbox import Message
+from trypact.outbox import Failed, Message, Outbox, Relay, Unknown
 from trypact.testing import Environment
 
 from tests.support.inbox import Delivery
@@ -80,6 +81,11 @@ def callback(call, db):
     after_transaction(lambda: {}[call.request.card_number])
 
 
+def commit_hook(call, db: Session):
+    event.listen(db, "after_commit", lambda session: {}[call.request.card_number])
+    db.execute(text("SELECT 1"))
+
+
 def refusing(call, db):
     raise trypact.Refuse(f"{call.request.card_number} is blocked")
 
@@ -90,6 +96,7 @@ HANDLERS = {
         handler.__name__: handler
         for handler in (insert, batch, chained, grouped, validating, provider, callback, refusing)
     },
+    "commit hook": commit_hook,
 }
 
 
@@ -196,6 +203,28 @@ async def test_inbox_masks_the_error_that_it_logs_and_stores(bank):
         stored = db.exec_driver_sql("SELECT last_error FROM trypact_inbox").scalar_one()
     assert stored == """LookupError: b'{"card_number":"***","cents":500}'"""
     assert stored in bank.output()
+    assert CARD not in bank.output()
+
+
+@pytest.mark.parametrize("result", [Failed, Unknown, LookupError])
+async def test_relay_masks_the_reason_that_it_logs_and_stores(bank, result):
+    async def publish(messages):
+        answer = result(f"the provider rejects {CARD}")
+        if isinstance(answer, Exception):
+            raise answer
+        return [answer]
+
+    outbox = Outbox()
+    with bank.engine.begin() as db:
+        outbox.create_tables(db)
+        outbox.add(db, Message("bill.due", PAYLOAD))
+
+    await Relay(bank.engine, outbox, SimpleNamespace(publish=publish)).publish_batch()
+
+    with bank.engine.connect() as db:
+        stored = db.exec_driver_sql("SELECT last_error FROM trypact_outbox").scalar_one()
+    assert stored.endswith("the provider rejects ***")
+    assert "the provider rejects ***" in bank.output()
     assert CARD not in bank.output()
 
 
