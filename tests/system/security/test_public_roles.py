@@ -77,6 +77,15 @@ def grantees(url):
     return [list(roles) for roles in {tuple(sorted(roles)) for (roles,) in rows}]
 
 
+def client(name):
+    return require("postgres")[0].resolve().with_name(name)
+
+
+def dump(url, *options):
+    command = [client("pg_dump"), *options, url]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
 def all_tables():
     metadata = MetaData()
     for define in (fence_table, outbox_table, inbox_table):
@@ -181,6 +190,40 @@ def test_upgrade_revokes_public_roles_once_and_keeps_a_later_grant(login, instal
     assert max(grantees(url), key=len) == sorted([*PRIVATE, "web_visitor"])
 
 
+def test_installation_revokes_what_a_restore_has_granted_to_visitors(login):
+    url = login("owner")
+    script(url)
+    dumped = dump(url, "--clean", "--table", "trypact_fence")
+    subprocess.run([client("psql"), url], input=dumped, check=True, capture_output=True, text=True)
+    assert "anon" in grantees(url)[0]
+
+    script(url)
+    assert not {"anon", "authenticated"} & set(grantees(url)[0])
+
+    execute(url, "GRANT SELECT, INSERT, UPDATE, DELETE ON trypact_fence TO authenticated")
+    script(url)
+    assert "authenticated" in grantees(url)[0]
+
+
+@pytest.mark.parametrize(
+    ("service", "preparation"),
+    [
+        ("shop", "GRANT SELECT, INSERT, UPDATE, DELETE ON trypact_fence TO shop"),
+        ("gateway", "ALTER ROLE gateway SET role = web_visitor"),
+    ],
+)
+def test_prepared_service_of_a_public_role_keeps_working_in_an_upgrade(login, service, preparation):
+    script(login("owner"))
+    execute(login("owner"), "COMMENT ON INDEX trypact_fence_pkey IS NULL")
+    execute(login("owner"), f"GRANT ALL ON trypact_fence TO {EVERYONE}")
+    execute(login("postgres"), preparation)
+
+    script(login("owner"))
+
+    with closing(Session(login(service))) as session:
+        assert session.answer(body("try")) == OK
+
+
 def test_visitor_can_neither_read_nor_change_the_fence_through_the_routines(login):
     execute(login("owner"), "ALTER DEFAULT PRIVILEGES REVOKE ALL ON FUNCTIONS FROM PUBLIC")
     script(login("owner"))
@@ -228,9 +271,8 @@ def test_backup_role_dumps_the_fence(login):
     script(login("owner"))
     with closing(Session(login("owner"))) as session:
         session.answer(body("try", "order-17"))
-    pg_dump = require("postgres")[0].resolve().with_name("pg_dump")
 
-    dump = subprocess.run([pg_dump, login("backup")], check=True, capture_output=True, text=True)
+    dumped = dump(login("backup"))
 
-    assert "order-17" in dump.stdout
-    assert "trypact has revoked" in dump.stdout
+    assert "order-17" in dumped
+    assert "trypact has revoked" in dumped
