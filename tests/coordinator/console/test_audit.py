@@ -99,14 +99,15 @@ async def test_link_to_the_console_writes_no_audit_row(
 async def test_payloads_and_results_are_shown_on_request_and_not_updated(
     harness: Harness, browser: Browser
 ) -> None:
-    harness.participant.on("b", "Try", ok(b"card 4711"))
+    harness.participant.on("b", "Try", ok(b'"card 4711"'))
     await harness.execute(branch(payload=b'{"guest":"<b>","password":"open"}'), xid="x")
 
     page = await browser.open("/transaction?xid=x")
     assert "card 4711" not in page
     assert "guest" not in page
     html = (await browser.submit("/transaction?xid=x")).text
-    assert 'Payload of b {"guest": "<b>", "password": "***"} Result of b card 4711' in text_of(html)
+    shown = 'Payload of b {"guest": "<b>", "password": "***"} Result of b "card 4711"'
+    assert shown in text_of(html)
     assert "data-live" not in html
     assert "read payloads x done" in await browser.open("/audit")
 
