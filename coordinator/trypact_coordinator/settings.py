@@ -198,8 +198,8 @@ class Settings:
     journal: str = _setting(
         _text,
         "",
-        "Journal URL: sqlite:///PATH, postgresql://..., mysql://..., or memory:. Required, unless "
-        "the file trypact.db exists.",
+        "Journal URL: sqlite:///PATH, postgresql://..., mysql://..., or memory:. Except in `dev`, "
+        "it is required unless the file trypact.db exists.",
         secret=True,
     )
     journal_moved: bool = _setting(
