@@ -369,7 +369,7 @@ class Relay:
             async with asyncio.timeout(self._config.publish_timeout):
                 results = list(await self._publisher.publish(messages))
             if len(results) == len(messages):
-                return list(map(_without_secrets, results, messages))
+                return _without_secrets(results, messages)
             reason = f"the publisher returned {len(results)} results for {len(messages)} messages"
         except TimeoutError:
             reason = f"the publisher did not respond within {self._config.publish_timeout} s"
@@ -547,8 +547,16 @@ async def _wait(event: asyncio.Event, seconds: float) -> None:
         return
 
 
-def _without_secrets(result: PublishResult, message: Message) -> PublishResult:
-    """Mask the reason of a failure, in which a destination may quote the message."""
-    if isinstance(result, Failed | Unknown):
-        return type(result)(secrets_in([message.payload]).mask(str(result.reason)))
-    return result
+def _without_secrets(
+    results: Sequence[PublishResult], messages: Sequence[Message]
+) -> list[PublishResult]:
+    """Mask each reason of a failure, which may quote any of the messages that share it."""
+    payloads: dict[str, list[bytes]] = {}
+    for result, message in zip(results, messages, strict=True):
+        if isinstance(result, Failed | Unknown):
+            payloads.setdefault(str(result.reason), []).append(message.payload)
+    shown = {reason: secrets_in(data).mask(reason) for reason, data in payloads.items()}
+    return [
+        type(result)(shown[str(result.reason)]) if isinstance(result, Failed | Unknown) else result
+        for result in results
+    ]

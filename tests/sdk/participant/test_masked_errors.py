@@ -212,18 +212,19 @@ async def test_relay_masks_the_reason_that_it_logs_and_stores(bank, result):
         answer = result(f"the provider rejects {CARD}")
         if isinstance(answer, Exception):
             raise answer
-        return [answer]
+        return [answer] * len(messages)
 
     outbox = Outbox()
     with bank.engine.begin() as db:
         outbox.create_tables(db)
         outbox.add(db, Message("bill.due", PAYLOAD))
+        outbox.add(db, Message("bill.due"))
 
     await Relay(bank.engine, outbox, SimpleNamespace(publish=publish)).publish_batch()
 
     with bank.engine.connect() as db:
-        stored = db.exec_driver_sql("SELECT last_error FROM trypact_outbox").scalar_one()
-    assert stored.endswith("the provider rejects ***")
+        stored = db.exec_driver_sql("SELECT last_error FROM trypact_outbox").scalars().all()
+    assert [reason.endswith("the provider rejects ***") for reason in stored] == [True, True]
     assert "the provider rejects ***" in bank.output()
     assert CARD not in bank.output()
 
