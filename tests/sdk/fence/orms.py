@@ -107,7 +107,7 @@ class SqlAlchemyOrm:
             orm.attributes.flag_modified(entity, "extra")
         self.session.flush()
 
-    def save_values(self, key: int, **values: object) -> None:
+    def save_values(self, key: int | str, **values: object) -> None:
         self.save(self.session.merge(Account(id=key, **values)))
 
     def save_all(self, entities: Sequence[Any], field: str) -> None:
@@ -150,7 +150,7 @@ class DjangoOrm:
     def save(self, entity: Any, *fields: str) -> None:
         entity.save(update_fields=fields or None)
 
-    def save_values(self, key: int, **values: object) -> None:
+    def save_values(self, key: int | str, **values: object) -> None:
         DjangoAccount(id=key, **values).save(using=self.alias, update_fields=values)
 
     def save_all(self, entities: Sequence[Any], field: str) -> None:

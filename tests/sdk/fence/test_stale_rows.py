@@ -16,6 +16,7 @@ import sqlalchemy as sa
 import trypact
 from sqlalchemy.orm import Session
 from trypact._call import Ok
+from trypact._database.adapters import stale_rows
 from trypact._database.adapters.row_reader import RowReader
 from trypact._database.adapters.sql_text import locks_result
 from trypact._database.adapters.stale_rows import RUNS_MAX
@@ -179,6 +180,29 @@ def test_deleted_entity_is_paid_out_once(bank: Bank, other: str, paid: list[int]
             orm.delete(account)
 
     assert (bank.run(close), payouts, bank.value()) == (Ok(), paid, None)
+
+
+@on([each for each in POSTGRESQL if each[1] != "asyncpg"])
+def test_repository_that_has_the_key_as_a_text_loses_no_update(bank: Bank) -> None:
+    def handler(orm: Orm) -> None:
+        cents = orm.get().cents
+        bank.interfere()
+        orm.save_values("1", cents=cents - 1)
+
+    assert (bank.run(handler), bank.value()) == (Ok(), 89)
+
+
+@on(POSTGRESQL)
+def test_repository_loses_no_update_after_a_scan_of_another_table(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def handler(orm: Orm) -> None:
+        orm.get(2, orm.Savings)
+        through_a_repository(bank, orm)
+
+    monkeypatch.setattr(stale_rows, "_REMEMBERED_MAX", 1)
+
+    assert (bank.run(handler), bank.value()) == (Ok(), 89)
 
 
 @on(POSTGRESQL)

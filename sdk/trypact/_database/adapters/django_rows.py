@@ -9,11 +9,13 @@ handler, each wrapper only calls its method.
 # ruff: noqa: SLF001
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any
 
 from django.apps import apps
+from django.core.exceptions import ValidationError
 from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model, QuerySet
@@ -78,7 +80,12 @@ def _checks_on(alias: str | None) -> RowChecks | None:
 
 
 def _row_of(instance: Model) -> Row:
-    return Row(_tables_of(instance._meta.concrete_model), instance.pk)
+    key = instance.pk
+    if instance._state.adding and isinstance(key, str):
+        # The application may pass a number or a UUID as a text. Django reports an invalid one.
+        with suppress(ValidationError):
+            key = instance._meta.pk.to_python(key)
+    return Row(_tables_of(instance._meta.concrete_model), key)
 
 
 # ---------------------------------------------------------------- loads

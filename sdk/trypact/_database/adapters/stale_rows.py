@@ -44,7 +44,7 @@ ResultT = TypeVar("ResultT")
 
 # After as many runs with a stale row, the call is postponed.
 RUNS_MAX = 5
-# A run remembers this many rows without their entities, since a handler may stream a whole table.
+# A run remembers this many rows of a table without their entities, since it may stream the table.
 _REMEMBERED_MAX = 10_000
 # Statements are numbered from 1, so this number precedes all of them.
 _START = 0
@@ -136,7 +136,7 @@ class RowChecks:
         # By the ORM's state of each entity. An ORM may rely on the collection of unused entities.
         self._loaded: WeakKeyDictionary[object, _Loaded] = WeakKeyDictionary()
         # The latest load of each row, for a handler that copies its values into other objects.
-        self._latest: dict[Row, _Loaded] = {}
+        self._latest: dict[RowSource, dict[Row, _Loaded]] = {}
         # The statement since which each row is locked, and that of each savepoint.
         self._locked: dict[Row, int] = {}
         self._savepoints: dict[str, int] = {}
@@ -223,16 +223,17 @@ class RowChecks:
             current_at = _START if self._is_mysql else self._statement
         loaded = _Loaded(row, _copies(values), self._statement, current_at)
         earlier = self._loaded.get(state)
+        latest = self._latest.setdefault(row.source, {})
         if earlier and earlier.row == row and not earlier.values.keys() <= loaded.values.keys():
             loaded.values = earlier.values | loaded.values
             loaded.statement = earlier.statement
             loaded.current_at = min(earlier.current_at, current_at)
             loaded.is_ambiguous = earlier.is_ambiguous
-        elif is_replacement and (lost := self._latest.get(row)) and not self._is_current(lost):
+        elif is_replacement and (lost := latest.get(row)) and not self._is_current(lost):
             loaded.replace(lost)
         self._loaded[state] = loaded
-        if len(self._latest) < _REMEMBERED_MAX:
-            self._latest[row] = loaded
+        if len(latest) < _REMEMBERED_MAX or row in latest:
+            latest[row] = loaded
         if row in self._reruns.rows or row.source in self._reruns.varying:
             self._due.append(loaded)
 
@@ -259,7 +260,7 @@ class RowChecks:
         unchecked = [
             loaded
             for state, row in entities
-            if (loaded := self._loaded.get(state) or self._latest.get(row))
+            if (loaded := self._loaded.get(state) or self._latest.get(row.source, {}).get(row))
             and loaded.row == row
             and loaded.row not in self._stale
             and not self._is_current(loaded)
