@@ -6,6 +6,9 @@ import java.util.WeakHashMap;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.event.service.spi.EventListenerRegistry;
 import org.hibernate.event.spi.EventType;
+import org.hibernate.event.spi.MergeContext;
+import org.hibernate.event.spi.MergeEvent;
+import org.hibernate.event.spi.MergeEventListener;
 import org.hibernate.event.spi.PostLoadEvent;
 import org.hibernate.event.spi.PostLoadEventListener;
 import org.hibernate.event.spi.PreDeleteEvent;
@@ -15,7 +18,10 @@ import org.hibernate.event.spi.PreUpdateEventListener;
 
 /** Passes Hibernate's events to the {@link StaleEntities} of the handler on this thread. */
 final class EntityListener
-    implements PostLoadEventListener, PreUpdateEventListener, PreDeleteEventListener {
+    implements PostLoadEventListener,
+        MergeEventListener,
+        PreUpdateEventListener,
+        PreDeleteEventListener {
   private static final Set<SessionFactoryImplementor> FACTORIES =
       Collections.newSetFromMap(new WeakHashMap<>());
 
@@ -28,6 +34,7 @@ final class EntityListener
       var registry = factory.getServiceRegistry().getService(EventListenerRegistry.class);
       // Before the application's callbacks, which may lock the entity after it has been read.
       registry.prependListeners(EventType.POST_LOAD, listener);
+      registry.prependListeners(EventType.MERGE, listener);
       registry.appendListeners(EventType.PRE_UPDATE, listener);
       registry.appendListeners(EventType.PRE_DELETE, listener);
     }
@@ -36,6 +43,16 @@ final class EntityListener
   @Override
   public void onPostLoad(PostLoadEvent event) {
     StaleEntities.current().ifPresent(checks -> checks.afterLoad(event.getEntity()));
+  }
+
+  @Override
+  public void onMerge(MergeEvent event) {
+    StaleEntities.current().ifPresent(checks -> checks.beforeMerge(event.getOriginal()));
+  }
+
+  @Override
+  public void onMerge(MergeEvent event, MergeContext copied) {
+    onMerge(event);
   }
 
   @Override

@@ -11,8 +11,9 @@ import java.util.Set;
 import java.util.function.Predicate;
 import java.util.stream.Collectors;
 import org.hibernate.LockMode;
-import org.hibernate.QueryException;
 import org.hibernate.Session;
+import org.hibernate.StaleStateException;
+import org.hibernate.TransactionException;
 import org.hibernate.bytecode.enhance.spi.LazyPropertyInitializer;
 import org.hibernate.engine.spi.EntityEntry;
 import org.hibernate.engine.spi.SessionImplementor;
@@ -20,6 +21,7 @@ import org.hibernate.persister.entity.EntityPersister;
 import org.hibernate.type.BasicType;
 import org.hibernate.type.CompositeType;
 import org.hibernate.type.ManyToOneType;
+import org.hibernate.type.SqlTypes;
 import org.hibernate.type.Type;
 import trypact.internal.jdbc.Failures;
 import trypact.internal.jdbc.Routines;
@@ -75,13 +77,12 @@ final class EntityRows {
   /** Whether an error of these queries lies in the mapping or the schema, and so will recur. */
   static boolean isUnsupported(RuntimeException error) {
     return Failures.causes(error)
-        .anyMatch(
+        .noneMatch(
             cause ->
                 cause instanceof SQLException sql
-                    ? sql.getSQLState() != null && CANNOT_LOCK.contains(sql.getSQLState())
-                    : cause instanceof QueryException
-                        || cause instanceof IllegalArgumentException
-                        || cause instanceof UnsupportedOperationException);
+                    ? sql.getSQLState() == null || !CANNOT_LOCK.contains(sql.getSQLState())
+                    : cause instanceof TransactionException
+                        || cause instanceof StaleStateException);
   }
 
   /** Returns false if the row does not exist. */
@@ -137,11 +138,7 @@ final class EntityRows {
     } else if (type instanceof ManyToOneType reference) {
       // Any other reference would need a join.
       if (reference.isReferenceToPrimaryKey() && !reference.isNullable()) {
-        Object id =
-            loaded == null
-                ? null
-                : session.getFactory().getPersistenceUnitUtil().getIdentifier(loaded);
-        columns.add(new Column("id(" + path + ")", current -> Objects.deepEquals(id, current)));
+        addKey(columns, path, reference.getAssociatedEntityName(), loaded);
       }
     } else if (type instanceof CompositeType embedded && type.isComponentType()) {
       String[] names = embedded.getPropertyNames();
@@ -153,17 +150,38 @@ final class EntityRows {
     }
   }
 
+  /** Adds the id of a referenced entity. An {@code @IdClass} has no name, only its parts do. */
+  private void addKey(List<Column> columns, String path, String entityName, Object entity) {
+    var factory = session.getFactory();
+    EntityPersister target = factory.getMappingMetamodel().getEntityDescriptor(entityName);
+    String name = target.getIdentifierPropertyName();
+    Object id = entity == null ? null : factory.getPersistenceUnitUtil().getIdentifier(entity);
+    add(columns, name == null ? path : path + "." + name, target.getIdentifierType(), id);
+  }
+
   private static boolean areEqual(BasicType<?> type, Object loaded, Object current) {
-    // The class of a converted attribute need not implement equals.
+    // The class of a converted attribute or of a JSON document need not implement equals.
     return type.isEqual(loaded, current)
-        || Objects.deepEquals(
-            type.convertToRelationalValue(loaded), type.convertToRelationalValue(current));
+        || Objects.deepEquals(stored(type, loaded), stored(type, current));
+  }
+
+  @SuppressWarnings("unchecked")
+  private static <T> Object stored(BasicType<T> type, Object value) {
+    boolean isDocument =
+        type.getValueConverter() == null
+            && type.getJdbcType().getDefaultSqlTypeCode() == SqlTypes.JSON;
+    return isDocument && value != null
+        ? type.getJavaTypeDescriptor().toString((T) value)
+        : type.convertToRelationalValue(value);
   }
 
   /** Returns a constant and the values of the columns, or null if the row does not exist. */
   private Object[] select(Row row, List<Column> columns, LockMode lock) {
     String paths = columns.stream().map(column -> ", " + column.path).collect(Collectors.joining());
-    String query = "select 1%s from %s e where id(e) = :id".formatted(paths, row.entityName());
+    // In Hibernate 6.2, id() fails for an id that is inherited from a mapped superclass.
+    String name = row.persister.getIdentifierPropertyName();
+    String id = name == null ? "id(e)" : "e." + name;
+    String query = "select 1%s from %s e where %s = :id".formatted(paths, row.entityName(), id);
     // This session shares the transaction, but has no filters and no changes to flush.
     try (Session reader = session.sessionWithOptions().connection().openSession()) {
       List<Object[]> found =

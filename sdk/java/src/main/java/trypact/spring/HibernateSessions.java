@@ -3,8 +3,8 @@ package trypact.spring;
 import jakarta.transaction.Synchronization;
 import org.hibernate.Session;
 import org.springframework.orm.jpa.EntityManagerHolder;
-import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.support.ResourceTransactionManager;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /** Reaches Hibernate's session in this thread's transaction. Needs Hibernate on the class path. */
@@ -13,8 +13,9 @@ final class HibernateSessions {
 
   /** Returns null if the manager's transaction has no session. */
   static Session current(PlatformTransactionManager manager) {
-    if (manager instanceof JpaTransactionManager jpa
-        && TransactionSynchronizationManager.getResource(jpa.getEntityManagerFactory())
+    // The holder of a HibernateTransactionManager extends that of a JpaTransactionManager.
+    if (manager instanceof ResourceTransactionManager owner
+        && TransactionSynchronizationManager.getResource(owner.getResourceFactory())
             instanceof EntityManagerHolder holder
         && holder.getEntityManager().getDelegate() instanceof Session session) {
       return session;

@@ -3,12 +3,14 @@ package trypact.spring;
 import java.sql.Connection;
 import java.util.Comparator;
 import java.util.HashSet;
+import java.util.IdentityHashMap;
 import java.util.LinkedHashSet;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
 import java.util.WeakHashMap;
 import java.util.function.Supplier;
+import org.hibernate.Hibernate;
 import org.hibernate.LockMode;
 import org.hibernate.Session;
 import org.hibernate.engine.spi.EntityEntry;
@@ -38,6 +40,7 @@ final class StaleEntities implements EntityChecks {
   // Methods are numbered from 1, so this number precedes all of them.
   private static final int START = 0;
   private static final int NEVER = Integer.MAX_VALUE;
+  private static final int MERGEABLE_MAX = 10_000;
   private static final Set<LockMode> LOCKING =
       Set.of(
           LockMode.PESSIMISTIC_READ,
@@ -81,6 +84,8 @@ final class StaleEntities implements EntityChecks {
   private boolean isInMethod;
   // The keys are weak, so that a handler can free entities by clearing its session.
   private final Map<EntityEntry, Load> unchecked = new WeakHashMap<>();
+  // The entries of the first entities, which the handler may detach and then merge.
+  private final Map<Object, EntityEntry> mergeable = new IdentityHashMap<>();
   private final LoadedTypes loadedTypes;
   private int loads;
   private final Set<Row> lockedAtStart = new HashSet<>();
@@ -150,6 +155,9 @@ final class StaleEntities implements EntityChecks {
       unchecked.remove(entry);
     } else {
       unchecked.put(entry, new Load(loads++, isInMethod ? methods : START, isLocked(entry)));
+      if (mergeable.size() < MERGEABLE_MAX) {
+        mergeable.put(entity, entry);
+      }
     }
   }
 
@@ -165,8 +173,19 @@ final class StaleEntities implements EntityChecks {
         && comparisonOf(entry, true) != Comparison.DIFFERENT;
   }
 
+  /** A merge loads the row again, and overwrites it with the values of a detached entity. */
+  void beforeMerge(Object original) {
+    Object entity = Hibernate.isInitialized(original) ? Hibernate.unproxy(original) : null;
+    if (entryOf(entity) == null) {
+      check(entity, mergeable.get(entity));
+    }
+  }
+
   void beforeWrite(Object entity) {
-    EntityEntry entry = entryOf(entity);
+    check(entity, entryOf(entity));
+  }
+
+  private void check(Object entity, EntityEntry entry) {
     Load load = unchecked.get(entry);
     // Hibernate 7 marks the entities of a fetch join as locked, although it locks only their owner.
     boolean needsComparison =

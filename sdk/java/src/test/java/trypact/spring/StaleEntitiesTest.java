@@ -16,6 +16,7 @@ import jakarta.persistence.IdClass;
 import jakarta.persistence.Inheritance;
 import jakarta.persistence.InheritanceType;
 import jakarta.persistence.ManyToOne;
+import jakarta.persistence.MappedSuperclass;
 import jakarta.persistence.OneToMany;
 import jakarta.persistence.Table;
 import jakarta.persistence.Version;
@@ -33,6 +34,7 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.stream.Stream;
+import org.hibernate.SessionFactory;
 import org.hibernate.annotations.JdbcTypeCode;
 import org.hibernate.annotations.SQLRestriction;
 import org.hibernate.resource.jdbc.spi.StatementInspector;
@@ -43,6 +45,7 @@ import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.junit.jupiter.params.ParameterizedClass;
 import org.junit.jupiter.params.provider.MethodSource;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.orm.hibernate5.HibernateTransactionManager;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.SharedEntityManagerCreator;
@@ -113,6 +116,25 @@ class StaleEntitiesTest {
     @Version int version;
   }
 
+  @MappedSuperclass
+  static class Numbered {
+    @Id int id;
+  }
+
+  /** Has no {@code equals}. */
+  static class Guest {
+    public String name;
+  }
+
+  @Entity(name = "ticket")
+  static class Ticket extends Numbered {
+    int scans;
+    @ManyToOne Seat seat;
+
+    @JdbcTypeCode(SqlTypes.JSON)
+    Guest guest;
+  }
+
   @Entity
   @Table(name = "shown")
   static class Shown {
@@ -153,7 +175,7 @@ class StaleEntitiesTest {
     var jpa = new LocalContainerEntityManagerFactoryBean();
     jpa.setDataSource(pool);
     jpa.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
-    var types = Stream.of(Purse.class, Savings.class, Seat.class, Shown.class);
+    var types = Stream.of(Purse.class, Savings.class, Seat.class, Ticket.class, Shown.class);
     jpa.setManagedTypes(
         PersistenceManagedTypes.of(types.map(Class::getName).toArray(String[]::new)));
     StatementInspector recorder =
@@ -178,13 +200,15 @@ class StaleEntitiesTest {
   @BeforeEach
   void insertRows() {
     database.query("UPDATE purse SET parent_id = NULL");
-    Stream.of("savings", "purse", "seat").forEach(table -> database.query("DELETE FROM " + table));
+    Stream.of("ticket", "savings", "purse", "seat")
+        .forEach(table -> database.query("DELETE FROM " + table));
     String columns = "purse (id, cents, rate, score, extra, note, daily, parent_id)";
     String values = "INSERT INTO %s VALUES (%d, 100, 0.5, 0.1, '{\"a\": [1.5]}', '', 5, %s)";
     database.query(values.formatted(columns, 2, "NULL"));
     database.query(values.formatted(columns, 1, "2"));
     database.query("INSERT INTO savings (id, bonus) VALUES (2, 100)");
     database.query("INSERT INTO seat (line, place, sold, version) VALUES (1, 2, 0, 0)");
+    database.query("INSERT INTO ticket (id, scans, guest) VALUES (1, 0, '{\"name\": \"Ada\"}')");
   }
 
   private Participant participant(Work<Call<Void>> work) {
@@ -292,6 +316,51 @@ class StaleEntitiesTest {
       String value = change.getValue().replace("'", "");
       check(2, query, value, () -> interfering(update, purse()).cents--);
     }
+  }
+
+  @Test
+  void changeOfAReferenceWithTwoColumnsOrOfADocumentIsNotOverwritten() throws Exception {
+    for (String change : List.of("seat_line = 1, seat_place = 2", "guest = '{}'")) {
+      String update = "UPDATE ticket SET " + change;
+      check(
+          2,
+          "SELECT seat_place FROM ticket",
+          "2",
+          () -> interfering(update, entities.find(Ticket.class, 1)).scans++);
+    }
+    check(1, "SELECT scans FROM ticket", "3", () -> entities.find(Ticket.class, 1).scans++);
+  }
+
+  @Test
+  void mergeOfADetachedEntityLosesNoUpdate() throws Exception {
+    check(2, 80, () -> debitDetached(interfering(DEBIT, purse())));
+    check(1, 70, () -> debitDetached(purse()));
+  }
+
+  /** Spring Data does this in a query with {@code clearAutomatically}, and then in {@code save}. */
+  private void debitDetached(Purse purse) {
+    entities.clear();
+    purse.cents -= 10;
+    entities.merge(purse);
+  }
+
+  @Test
+  void handlerRunsAgainUnderAHibernateTransactionManager() throws Exception {
+    var sessions = entities.getEntityManagerFactory().unwrap(SessionFactory.class);
+    var manager = TransactionGuard.of(new HibernateTransactionManager(sessions));
+    var debits = SharedEntityManagerCreator.createSharedEntityManager(sessions);
+    Handler<Void> handler =
+        Database.accepting(
+            call -> {
+              runs.incrementAndGet();
+              interfering(DEBIT, debits.find(Purse.class, 1)).cents--;
+            });
+    var participant =
+        Database.participant(new SpringTransactions(manager, setup.pool))
+            .tcc("a.b", Void.class, handler, handler, handler);
+
+    assertEquals(OK, Database.call(participant, Database.id(), "try", "null"));
+    assertEquals("89", database.query("SELECT cents FROM purse WHERE id = 1"));
   }
 
   @Test
@@ -419,6 +488,11 @@ class StaleEntitiesTest {
     Runnable twice = () -> List.of(change, change).forEach(this::transactional);
     check(1, 98, twice);
     check(1, 96, twice);
+  }
+
+  @Test
+  void documentWithoutEqualsAndEmptyReferenceCauseNoSecondRun() throws Exception {
+    check(1, "SELECT scans FROM ticket", "1", () -> entities.find(Ticket.class, 1).scans++);
   }
 
   @Test
