@@ -33,8 +33,9 @@ import trypact.spring.EntityRows.Row;
  * <p>A difference proves no conflict, because the handler's own SQL or a trigger may have caused
  * it, so it never rejects a call. The next run locks the same rows in their earlier order, when the
  * transactional method begins that loaded the first of them. An earlier lock could deadlock with a
- * mutex around that method. If a row is stale again, later runs lock the rows before the handler
- * begins, and need no comparison.
+ * mutex around that method. It compares these rows at their load, before the handler can change
+ * them. If a row is stale again, as in an older snapshot of MySQL, later runs lock the rows before
+ * the handler begins, and need no comparison.
  */
 final class StaleEntities implements EntityChecks {
   // Methods are numbered from 1, so this number precedes all of them.
@@ -88,7 +89,7 @@ final class StaleEntities implements EntityChecks {
   private final Map<Object, EntityEntry> mergeable = new IdentityHashMap<>();
   private final LoadedTypes loadedTypes;
   private int loads;
-  private final Set<Row> lockedAtStart = new HashSet<>();
+  private final Set<Row> lockedAhead = new HashSet<>();
   private final Set<Row> locked = new LinkedHashSet<>();
   private int firstLoad = NEVER;
   private final Set<Row> stale = new HashSet<>();
@@ -163,12 +164,13 @@ final class StaleEntities implements EntityChecks {
 
   private boolean isCurrentInRerun(EntityEntry entry) {
     Row row = Row.of(entry);
-    if (lockedAtStart.contains(row) || earlier.unsupported.contains(row.entityName())) {
+    boolean isLockedAtStart = earlier.lockBefore == START && lockedAhead.contains(row);
+    if (isLockedAtStart || earlier.unsupported.contains(row.entityName())) {
       return true;
     }
-    // A row that the earlier runs lack is compared before the handler can change it. A row that a
-    // restriction hides from queries cannot be compared, and Hibernate notices a deleted row.
-    return earlier.varying.contains(row.entityName())
+    // A row that a restriction hides from queries cannot be compared, and Hibernate notices a
+    // deleted row.
+    return (lockedAhead.contains(row) || earlier.varying.contains(row.entityName()))
         && entry.getLoadedState() != null
         && comparisonOf(entry, true) != Comparison.DIFFERENT;
   }
@@ -237,10 +239,10 @@ final class StaleEntities implements EntityChecks {
       return;
     }
     for (Row row : earlier.rows) {
-      if (!query(row, () -> rows.lock(row))) {
+      if (query(row, () -> rows.lock(row))) {
+        lockedAhead.add(row);
+      } else {
         earlier.varying.add(row.entityName());
-      } else if (method == START) {
-        lockedAtStart.add(row);
       }
     }
   }

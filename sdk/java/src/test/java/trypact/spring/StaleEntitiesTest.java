@@ -52,6 +52,8 @@ import org.springframework.orm.jpa.SharedEntityManagerCreator;
 import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 import trypact.Operation;
 import trypact.participant.Call;
@@ -496,7 +498,7 @@ class StaleEntitiesTest {
   }
 
   @Test
-  void ownChangeOfALoadedRowCostsMoreRunsButKeepsTheResult() throws Exception {
+  void ownChangeOfALoadedRowCostsOneMoreRunButKeepsTheResult() throws Exception {
     Runnable handler =
         () -> {
           Purse purse = purse();
@@ -504,7 +506,30 @@ class StaleEntitiesTest {
           purse.cents--;
         };
     check(2, 99, handler);
-    check(3, 98, () -> transactional(handler));
+    check(2, 98, () -> transactional(handler));
+  }
+
+  @Test
+  void ownChangeOfALoadedRowDoesNotDeadlockWithAMutex() throws Exception {
+    var mutex = new ReentrantLock();
+    runConcurrently(
+        () -> {
+          mutex.lock();
+          TransactionSynchronizationManager.registerSynchronization(
+              new TransactionSynchronization() {
+                @Override
+                public void afterCompletion(int status) {
+                  mutex.unlock();
+                }
+              });
+          transactional(
+              () -> {
+                Purse purse = purse();
+                sql(DEBIT + " WHERE id = 1");
+                purse.cents--;
+              });
+        });
+    assertEquals("76", database.query("SELECT cents FROM purse WHERE id = 1"));
   }
 
   @Test
