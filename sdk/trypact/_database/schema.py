@@ -25,12 +25,13 @@ _private: set[str] = set()
 
 def keep_private(table: Table) -> Table:
     """Make each creation of a table revoke the privileges of public roles; return the table."""
+    if not _private:
+        # Listens to the class, because a migration of Alembic creates its own Table with this name.
+        event.listen(Table, "after_create", _revoke_after_create)
     _private.add(table.key)
     return table
 
 
-# Listens to the class, because a migration of Alembic creates its own Table with the same name.
-@event.listens_for(Table, "after_create")
 def _revoke_after_create(table: Table, connection: Connection, **_: object) -> None:
     if table.key in _private and connection.dialect.name == "postgresql":
         connection.execute(_REVOKE.against(table))
