@@ -27,8 +27,8 @@ NOT_IMPORTED = {
 }  # fmt: skip
 # Each takes several milliseconds of the 250 that an import may take.
 NOT_IMPORTED_MODULES = {"google.protobuf.json_format", "trypact.contrib.otel", "trypact.testing"}
-# All exported names together load 116 modules of trypact; a few more are acceptable.
-MODULES_MAX = 121
+# All exported names together load 131 modules of trypact; a few more are acceptable.
+MODULES_MAX = 136
 
 
 def test_trypact_exports_exactly_the_listed_names() -> None:

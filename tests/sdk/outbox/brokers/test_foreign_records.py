@@ -42,14 +42,14 @@ UNREADABLE: list[tuple[bytes | None, dict[str, bytes], str]] = [
     (b"long id", {"event": b"x" * 65}, "id must be at most 64 bytes, got 65"),
     (b"binary id", {"event": b"\x80"}, f"id must contain only printable characters|{NO_ID}"),
     (b"binary id", {"event": b"\x81"}, f"id must contain only printable characters|{NO_ID}"),
-    (b"raise", {"event": b"c"}, r"message_id raised ValueError: bad \?"),
+    (b"malformed", {"event": b"c"}, r"message_id raised ValueError: bad \?"),
     (b"number", {"event": b"d"}, "id must be a string"),
     (b"\xff" * (PAYLOAD_BYTES_MAX + 1), {"event": b"large"}, "at most 262144 bytes, got 262145"),
 ]
 
 
 def event_id(record: Record) -> Any:
-    if record.body == b"raise":
+    if record.body == b"malformed":
         raise ValueError("bad \0")
     return 17 if record.body == b"number" else record.headers.get("event")
 
