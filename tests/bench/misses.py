@@ -14,6 +14,14 @@ REASONS = {
         "of the journal, the Tries, its own commit and the Confirms, whereas the other systems "
         "have no coordinator and no Confirm."
     ),
+    r"plain, (ORM session, )?64 clients: rate / in": (
+        "Each call opens and closes a cursor, with which PostgreSQL rejects a handler's own "
+        "commit. That adds no round trip, but the participant and the database both need more CPU."
+    ),
+    r"plain, (1 client|64 clients), banks on MariaDB: (rate|banks' .*) / in": (
+        "MariaDB cannot reject a handler's own commit, so each call stores its success after the "
+        "handler, in one more statement."
+    ),
 }
 
 
