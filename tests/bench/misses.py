@@ -15,8 +15,9 @@ REASONS = {
         "have no coordinator and no Confirm."
     ),
     r"plain, (ORM session, )?64 clients: rate / in": (
-        "Each call opens and closes a cursor, with which PostgreSQL rejects a handler's own "
-        "commit. That adds no round trip, but the participant and the database both need more CPU."
+        "Each call opens a cursor that rejects a handler's own commit, and prepares the check of "
+        "its entities. Neither adds a round trip. The rounds vary too much to show how much of the "
+        "loss each of them causes."
     ),
     r"plain, (1 client|64 clients), banks on MariaDB: (rate|banks' .*) / in": (
         "MariaDB cannot reject a handler's own commit, so each call stores its success after the "
