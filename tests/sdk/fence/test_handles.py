@@ -48,8 +48,6 @@ class Effect(Enum):
     JOINS = auto()
     # The write survives a refusal. docs/how-to/fences.md must list each such way.
     ESCAPES = auto()
-    # The call fails, but the write and the fence's row are committed. That page lists these too.
-    COMMITS_EARLY = auto()
 
 
 class Fails(NamedTuple):
@@ -59,7 +57,7 @@ class Fails(NamedTuple):
     error: str
 
 
-JOINS, ESCAPES, COMMITS_EARLY = Effect
+JOINS, ESCAPES = Effect
 COMMIT = Fails("ParticipantError: .* must not commit")
 ENDED = Fails("ParticipantError: .* ended its local transaction")
 OTHER_CONNECTION = Fails("ParticipantError: .* writes on another connection")
@@ -221,8 +219,11 @@ ASYNCPG_DRIVER: Ways = {
         Fails("AttributeError: .* no attribute 'commit'"),
         lambda c: commit(raw(sell(c))),
     ),
-    # SQLAlchemy's adapter has slots, so its method cannot be replaced.
-    "dbapi_connection.commit": (COMMITS_EARLY, lambda c: commit(pooled(sell(c)).dbapi_connection)),
+    # SQLAlchemy's adapter has slots, so its method cannot be replaced, and PostgreSQL rejects it.
+    "dbapi_connection.commit": (
+        Fails("ProgrammingError: .* must not commit"),
+        lambda c: commit(pooled(sell(c)).dbapi_connection),
+    ),
 }
 
 
@@ -519,8 +520,6 @@ def test_each_way_from_a_handle_has_its_documented_effect(
                 return JOINS
             case (Ok(), 1, True), (Refused(), 1, _):
                 return ESCAPES
-            case (str(error), 1, True), (_, 1, True) if re.match(ENDED.error, error):
-                return COMMITS_EARLY
             case (str(error), 0, False), ((str(), 0, False) | (Refused(), 0, _)):
                 if isinstance(expected, Fails) and re.match(expected.error, error):
                     return expected
