@@ -41,6 +41,8 @@ final class CallRequest {
   private static final int VALUE_CHARS_MAX = 200;
 
   private final String body;
+  // An object with only the field "payload", so that no decoding reads the other fields again.
+  private final String payloadObject;
   final String traceParent;
   // An instant of System.nanoTime.
   final long receivedNs = System.nanoTime();
@@ -58,15 +60,21 @@ final class CallRequest {
         parser.nextToken();
         fields.set(name, Json.MAPPER.readTree(parser));
       }
+      payloadObject = parser.hasToken(JsonToken.FIELD_NAME) ? objectFrom(parser, bytes) : "{}";
     }
     // A call in a batch has a field instead of the header.
     this.traceParent = traceParent != null ? traceParent : field("trace_parent").textValue();
   }
 
+  private static String objectFrom(JsonParser atField, byte[] bytes) {
+    int start = (int) atField.currentTokenLocation().getByteOffset();
+    return "{" + new String(bytes, start, bytes.length - start, UTF_8).stripTrailing();
+  }
+
   /** Decodes the payload. Throws the exception of {@link #invalidPayload} if it does not fit. */
   <P> P payload(Payloads payloads, Class<P> type) throws IOException {
     try {
-      P value = payloads.payload(body, type, isLocalPivot);
+      P value = payloads.payload(payloadObject, type, isLocalPivot);
       if (value == null && type != Void.class && type != Object.class) {
         throw invalidPayload("it is missing");
       }
@@ -89,10 +97,15 @@ final class CallRequest {
         : new Refuse(reason, true);
   }
 
+  /** Whether the payload was sent as exactly this text. */
+  boolean hasPayload(String json) {
+    return payloadObject.equals("{\"payload\":" + json + "}");
+  }
+
   /** Returns a new tree of the payload, which is missing if it exceeds a limit of Jackson. */
   JsonNode payloadAsJson() {
     try {
-      return Json.MAPPER.readTree(body).path("payload");
+      return Json.MAPPER.readTree(payloadObject).path("payload");
     } catch (IOException tooLarge) {
       return Json.MAPPER.missingNode();
     }

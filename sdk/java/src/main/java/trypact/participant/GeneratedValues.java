@@ -62,10 +62,13 @@ final class GeneratedValues<P> {
     payload = request.payload(payloads, type);
     // An external handler can run again after it has had an effect.
     boolean isOnlyCall = !isExternal && (request.is(Operation.DELIVER) || request.hasNoCancel());
-    sent = isOnlyCall ? Json.MAPPER.missingNode() : request.payloadAsJson();
-    generated = addedBy(payload);
+    String written = isOnlyCall ? null : written(payload);
+    // A sender with the same fields usually writes the same text, which saves parsing both.
+    boolean mayDiffer = written != null && !request.hasPayload(written);
+    sent = mayDiffer ? request.payloadAsJson() : Json.MAPPER.missingNode();
+    generated = addedIn(written);
     if (!generated.isEmpty()) {
-      removeConstants(addedBy(request.payload(payloads, type)));
+      removeConstants(addedIn(written(request.payload(payloads, type))));
     }
   }
 
@@ -164,13 +167,22 @@ final class GeneratedValues<P> {
         .orElse(null);
   }
 
-  private Map<String, Added> addedBy(P decoded) {
+  /** Returns the JSON of a payload, or null if its class can only be decoded. */
+  private String written(P decoded) {
+    try {
+      return payloads.write(decoded);
+    } catch (IOException | RuntimeException unwritable) {
+      return null;
+    }
+  }
+
+  private Map<String, Added> addedIn(String written) {
     var added = new HashMap<String, Added>();
-    if (sent.isContainerNode()) {
+    if (written != null && sent.isContainerNode()) {
       try {
-        collect(sent, Json.MAPPER.readTree(payloads.write(decoded)), "", added);
-      } catch (IOException | RuntimeException unwritable) {
-        // The class can only be decoded, so it shows no values.
+        collect(sent, Json.MAPPER.readTree(written), "", added);
+      } catch (IOException tooLarge) {
+        // Jackson writes texts and numbers that exceed its limits for reading.
       }
     }
     return added;
