@@ -11,6 +11,7 @@ from trypact_shop.runtime.persistence.database import open_database, time_s
 from trypact_shop.runtime.persistence.storage import SqlStorage
 from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
+from tests.support.routines import run_client
 from tests.support.shop.deployments import create_database
 
 
@@ -25,10 +26,8 @@ def test_schema_creates_all_tables_of_each_service(
         printed = CliRunner().invoke(schema, [name, "--database", server])
         assert printed.exit_code == 0, printed.output
         url = create_database(request, server)
+        run_client(url, printed.output)
         engine = open_database(url, MetaData())
-        with engine.begin() as connection:
-            for statement in printed.output.split(";\n")[:-1]:
-                connection.exec_driver_sql(statement)
         imported = set(inspect(engine).get_table_names())
         engine.dispose()
 

@@ -51,7 +51,7 @@ def schema(service: str, database: str, shards: int | None) -> None:
 
     def show(statement: Any, *_: Any, **__: Any) -> None:
         text = str(statement.compile(dialect=engine.dialect)).strip()
-        click.echo(f"{text};\n")
+        click.echo(f"{text.removesuffix(';')};\n")
 
     engine = create_mock_engine(f"{_DIALECTS[database]}://", show)
     tables = import_module(f"trypact_shop.participants.{service}.{_TABLES[service]}")
