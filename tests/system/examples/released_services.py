@@ -143,6 +143,7 @@ class Example:
         databases: those that its commands create.
         main_file: a file in `examples` that a release has only if it has this example. It is needed
             only if the example is newer than its folders.
+        is_in_tutorial: whether 0.8.0 has its files in the code blocks of a page, and no folder.
     """
 
     folders: tuple[str, ...]
@@ -150,11 +151,13 @@ class Example:
     markers: tuple[str, ...]
     databases: tuple[str, ...] = ()
     main_file: str = ""
+    is_in_tutorial: bool = False
 
     def is_among(self, paths: list[str]) -> bool:
         """Return whether the files of a folder `examples` include this example."""
         starts = [self.main_file, *(f"{folder}/" for folder in self.folders)]
-        return all(any(path.startswith(start) for path in paths) for start in starts)
+        has_files = all(any(path.startswith(start) for path in paths) for start in starts)
+        return has_files or self.is_in_tutorial
 
     def build(self, tree: Path) -> None:
         """Compile the projects against the libraries in the tree's folder `sdk`."""
@@ -167,7 +170,7 @@ class Example:
                 builds.go(folder, "build", "-mod=mod")
             elif (folder / "package.json").exists():
                 _build_typescript(folder, tree / "sdk/typescript", ROOT / "examples" / name)
-            else:
+            elif not (self.is_in_tutorial and _has_tutorials(tree)):
                 shutil.copytree(folder, tree, dirs_exist_ok=True)
 
 
@@ -248,7 +251,14 @@ def _dubbo_blocks(tree: Path) -> list[Block]:
 def _fastapi_blocks(tree: Path) -> list[Block]:
     """Return the shop's orders on SQLite, without its tests and its crash."""
     blocks = _commands(tree, "tutorial/fastapi.md", "Tea shop in FastAPI and Django")
-    return list(takewhile(lambda block: not block.text.startswith("pytest"), blocks))
+    before_tests = takewhile(lambda block: not block.text.startswith("pytest"), blocks)
+    return [_saving_its_file(block) for block in before_tests]
+
+
+def _saving_its_file(block: Block) -> Block:
+    """Turn code that starts with the path of its file into a command that appends it there."""
+    path = re.match(r"# ([\w/]+\.py)\n", block.text)
+    return Block("sh", f"cat >>{path[1]} <<'EOF'\n{block.text}EOF\n") if path else block
 
 
 def _checkout_blocks(language: str, order_service: str, tree: Path) -> list[Block]:
@@ -298,7 +308,12 @@ SERVICES = {
         blocks=_file_blocks,
         markers=("sqlite3",),
     ),
-    "fastapi": Example(folders=("tea_shop",), blocks=_fastapi_blocks, markers=("sqlite3",)),
+    "fastapi": Example(
+        folders=("tea_shop",),
+        blocks=_fastapi_blocks,
+        markers=("sqlite3",),
+        is_in_tutorial=True,
+    ),
     "typescript": Example(
         folders=("typescript",),
         blocks=lambda _: [Block("sh", SEATS_COMMANDS), Block("text", SEATS_OUTPUT)],

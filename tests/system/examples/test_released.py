@@ -127,7 +127,8 @@ def test_each_project_of_the_working_tree_has_a_case(next_tree: Path) -> None:
 def test_cases_and_breaks_fit_the_examples_of_the_release(examples: Path) -> None:
     assert set(RELEASED_PROGRAMS) == {program.name for program in examples.glob("*.py")}
     assert BREAKS.keys() <= {*RELEASED_SERVICES, *RELEASED_PROGRAMS}
-    assert RELEASED_SERVICES
+    checkouts = {"fastapi", "go-checkout", "spring", "typescript-checkout"}
+    assert checkouts | {name for name in SERVICES if "payment" in name} <= set(RELEASED_SERVICES)
     for name in RELEASED_SERVICES:
         assert {"sh", "text"} <= {each.language for each in SERVICES[name].blocks(examples.parent)}
 
