@@ -136,7 +136,8 @@ async def run_ledger(engine: sa.Engine, coordinators: str, port: int) -> AsyncIt
         def confirm(self, calls: Calls, connection: sa.Connection) -> None:
             for call in calls:
                 enter(connection, call.request, "confirm", len(calls))
-                receipt = Message("ledger.receipt", call.request, id=call.derived_id("receipt"))
+                receipt_id, key = call.derived_id("receipt"), call.request.key
+                receipt = Message("ledger.receipt", call.request, id=receipt_id, key=key)
                 outbox.add(connection, receipt)
 
         @trypact.batch_handler
