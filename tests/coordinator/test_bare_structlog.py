@@ -8,7 +8,8 @@ import pytest
 PROGRAM = """
 import sys
 from trypact_coordinator.cli import serve
-serve.import_bare_structlog()
+serve._run = lambda settings, ready: None
+serve.serve(["--journal", "memory:"], standalone_mode=False)
 import trypact_coordinator.bootstrap, trypact_coordinator.server.http_server
 print(sorted({"structlog", "rich", "greenlet"} & sys.modules.keys()))
 import rich.console
