@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 
 from msgspec.structs import replace
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
@@ -19,6 +20,11 @@ from trypact_coordinator.ports import (
 class SharedStore(MemoryStore):
     """A store whose journals have a Cluster, like those in PostgreSQL."""
 
+    @cached_property
+    def last_heartbeats(self) -> dict[int, int]:
+        """By epoch, also after the end of the lease."""
+        return {}
+
     def cluster_of(self, journal: MemoryJournal) -> MemoryCluster:
         return MemoryCluster(journal)
 
@@ -34,6 +40,7 @@ class MemoryCluster:
         self._journal.require_lease()
         store, epoch = self._store, self._journal.epoch
         store.batch += 1
+        store.last_heartbeats[epoch] = store.batch
         store.members[epoch] = replace(
             store.members[epoch], heartbeat=store.batch, health=health or Health()
         )
@@ -46,6 +53,9 @@ class MemoryCluster:
         members = [*store.members.values(), *(Member(epoch, "", "", "", 0, 0) for epoch in ended)]
         members.sort(key=lambda member: member.epoch)
         return [replace(each, shards=len(store.shards_of(each.epoch))) for each in members]
+
+    async def last_heartbeat(self, epoch: int) -> int:
+        return self._store.last_heartbeats.get(epoch, 0)
 
     async def read_status(self) -> DatabaseStatus:
         return DatabaseStatus(self._store.now_us(), loss=self._store.loss)

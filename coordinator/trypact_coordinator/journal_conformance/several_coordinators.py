@@ -124,6 +124,16 @@ async def test_renew_returns_members_with_increasing_heartbeats(
     assert await a.journal.last_batch() > before.heartbeat
 
 
+async def test_last_heartbeat_outlasts_the_lease_and_a_restart(
+    coordinators: list[Coordinator], open_another: Opener
+) -> None:
+    a, b, _ = coordinators
+    last = (await a.member(a.epoch)).heartbeat
+    await a.journal.close()
+    await open_another().open("a")
+    assert await b.journal.cluster.last_heartbeat(a.epoch) == last > b.term.batch
+
+
 async def test_members_show_confirmation_of_the_history(
     coordinators: list[Coordinator],
 ) -> None:

@@ -95,6 +95,13 @@ class Cluster(Protocol):
         """Return all members like `renew`, without a write."""
         ...
 
+    async def last_heartbeat(self, epoch: int) -> int:
+        """Return the last heartbeat of a coordinator, even if its lease has ended.
+
+        For one without a lease, it may return 0 once 100 later epochs have begun.
+        """
+        ...
+
     async def read_status(self) -> DatabaseStatus:
         """Return the state of the database's server."""
         ...

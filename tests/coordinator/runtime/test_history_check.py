@@ -1,5 +1,7 @@
 """The comparison of the journal's history with the positions that participants report."""
 
+from contextlib import suppress
+
 import pytest
 from msgspec.structs import replace
 from trypact_coordinator.core.errors import OwnershipLost
@@ -11,6 +13,8 @@ from trypact_coordinator.runtime.cluster.history_check import (
     signed_position,
 )
 from trypact_coordinator.runtime.settings import RuntimeSettings
+
+from tests.support.shared_store import SharedStore
 
 STARTED = 1_000
 TERM = Term("me", 6, "journal", STARTED, batch=100)
@@ -24,7 +28,7 @@ class Fixture:
         self.suspended: list[int] = []
         self.journal = journal
         self.check = HistoryCheck(RuntimeSettings(), self.suspended.append, journal)
-        self.check.start(TERM, "this", INSTANCES)
+        self.check.start(TERM, "this", INSTANCES, ())
 
     async def loss(self, *members: Member) -> str:
         """Return the loss that the next heartbeat records. It must end the term."""
@@ -96,6 +100,30 @@ async def test_later_batch_of_a_running_coordinator_is_no_loss(fixture: Fixture)
     await fixture.check.on_members([Member(7, "new", "new", "new:7000", 102, 16)])
     assert fixture.journal.store.loss == ""
     assert fixture.suspended == [STARTED, 0]
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_later_batch_of_a_coordinator_that_has_just_stopped_is_a_loss_only_after_a_restore(
+    is_restored: bool,
+) -> None:
+    """In a rolling restart, it stops before the first heartbeat of the new coordinator."""
+    store = SharedStore()
+    old, new = MemoryJournal(store), MemoryJournal(store)
+    await old.open("old", term_id="old")
+    await old.cluster.renew()
+    term = await new.open("new", term_id="new")
+    check = HistoryCheck(RuntimeSettings(), lambda _: None, new)
+    check.start(term, "new", INSTANCES, await new.cluster.read_members())
+    if not is_restored:
+        await old.cluster.renew()
+    await old.close()
+
+    check.on_report("bank", "a", signed_position(term.incarnation, "old", term.batch + 1))
+    with suppress(OwnershipLost):
+        for _ in range(2):
+            await check.on_members(await new.cluster.renew())
+
+    assert bool(store.loss) is is_restored
 
 
 @pytest.mark.parametrize(

@@ -57,6 +57,10 @@ class SqlCluster(ABC):
     async def read_members(self) -> Sequence[Member]:
         return [_member(row) for row in await self._fetch("read_members", {})]
 
+    async def last_heartbeat(self, epoch: int) -> int:
+        ((number,),) = await self._fetch("last_heartbeat", {"epoch": epoch})
+        return int(number)
+
     async def confirm_history(self) -> None:
         await self._run_with_lease("confirm_history", {})
 
