@@ -224,15 +224,16 @@ def check_calls_and_completion(cluster: Cluster, shop: Service, stock: StockActi
 def check_batch(cluster: Cluster, stock: StockAction) -> None:
     """No call is sent alone, so the batches themselves must replace the connections."""
 
-    def is_answered(skus: list[str]) -> bool:
+    def is_committed(skus: list[str]) -> bool:
         calls = [body("try", sku, json.dumps({"skus": [sku]}), action=stock.name) for sku in skus]
         records = stock.post("".join(f"\x1e{call}\n" for call in calls))["text"].split("\x1e")[1:]
-        return all("ok" in (json.loads(record) or {}) for record in records)
+        has_rows = UNCHANGED not in [cluster.row(stock, sku) for sku in skus]
+        # The answers can be missing, because the check of a commit can fail on another connection.
+        assert has_rows or not any("ok" in (json.loads(each) or {}) for each in records), records
+        return has_rows
 
     for _ in range(2):
-        skus = [cluster.new_item(), cluster.new_item()]
-        wait_until(partial(is_answered, skus))
-        assert UNCHANGED not in [cluster.row(stock, sku) for sku in skus], stock.route
+        wait_until(partial(is_committed, [cluster.new_item(), cluster.new_item()]))
         cluster.fail_over()
 
 
