@@ -58,8 +58,9 @@ class SqlCluster(ABC):
         return [_member(row) for row in await self._fetch("read_members", {})]
 
     async def last_heartbeat(self, epoch: int) -> int:
-        ((number,),) = await self._fetch("last_heartbeat", {"epoch": epoch})
-        return int(number)
+        # The check of the history waits for it, so it must not depend on a further connection.
+        async with self._renewing():
+            return await self._writer.last_heartbeat(epoch)
 
     async def confirm_history(self) -> None:
         await self._run_with_lease("confirm_history", {})

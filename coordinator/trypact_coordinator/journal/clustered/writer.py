@@ -197,12 +197,20 @@ class Writer(ABC):
 
     async def renew(self, number: int, health: bytes) -> Sequence[Row]:
         """Commit a heartbeat, even during a batch; return the rows of the members."""
+        return await self._run_beside_batches(
+            "renew", lease_epoch=self.epoch, last=self.batch, number=number, health=health
+        )
+
+    async def last_heartbeat(self, epoch: int) -> int:
+        """Read the last heartbeat of any coordinator, even during a batch."""
+        ((number,),) = await self._run_beside_batches("last_heartbeat", epoch=epoch)
+        return int(number)
+
+    async def _run_beside_batches(self, query: str, /, **parameters: Any) -> Sequence[Row]:
         if self._heartbeats is None:
             raise JournalUnavailable("the journal is closed")
         async with self._heartbeats.closed_on_error():
-            return await self._heartbeats.run_named(
-                "renew", lease_epoch=self.epoch, last=self.batch, number=number, health=health
-            )
+            return await self._heartbeats.run_named(query, **parameters)
 
     def on_heartbeats(self, batch: int, members: Sequence[Member]) -> None:
         """Remember the numbers of a successful heartbeat and of those of all coordinators."""
