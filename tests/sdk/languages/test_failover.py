@@ -224,16 +224,24 @@ def check_calls_and_completion(cluster: Cluster, shop: Service, stock: StockActi
 def check_batch(cluster: Cluster, stock: StockAction) -> None:
     """No call is sent alone, so the batches themselves must replace the connections."""
 
-    def is_committed(skus: list[str]) -> bool:
+    def is_answered(skus: list[str]) -> bool:
         calls = [body("try", sku, json.dumps({"skus": [sku]}), action=stock.name) for sku in skus]
         records = stock.post("".join(f"\x1e{call}\n" for call in calls))["text"].split("\x1e")[1:]
-        has_rows = UNCHANGED not in [cluster.row(stock, sku) for sku in skus]
-        # The answers can be missing, because the check of a commit can fail on another connection.
-        assert has_rows or not any("ok" in (json.loads(each) or {}) for each in records), records
-        return has_rows
+        return all("ok" in (json.loads(record) or {}) for record in records)
+
+    def are_held(skus: list[str]) -> bool:
+        return UNCHANGED not in [cluster.row(stock, sku) for sku in skus]
+
+    def answered_items() -> list[str] | None:
+        # A batch can commit, and then fail to check its commit on another connection. Its retry
+        # claims no call and answers none, so the next batch needs new items.
+        if are_held(skus):
+            skus[:] = cluster.new_item(), cluster.new_item()
+        return skus if is_answered(skus) else None
 
     for _ in range(2):
-        wait_until(partial(is_committed, [cluster.new_item(), cluster.new_item()]))
+        skus = [cluster.new_item(), cluster.new_item()]
+        assert are_held(wait_until(answered_items)), stock.route
         cluster.fail_over()
 
 
