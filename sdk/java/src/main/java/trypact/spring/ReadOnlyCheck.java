@@ -33,13 +33,30 @@ final class ReadOnlyCheck {
 
   /** Checks a method that has joined the fence, until {@link #end}. */
   void begin(PlatformTransactionManager manager, Runnable reject) throws SQLException {
-    // That driver ignores readOnly, so the method's writes commit under a controller too.
-    if (connection.getMetaData().getDriverName().startsWith("MariaDB")) {
+    // The method's writes then commit under a controller too.
+    if (driverIgnoresReadOnly()) {
       return;
     }
     this.reject = reject;
     if (SpringCallerState.HAS_JPA) {
       restore = EntityManagerWatcher.install(manager, use -> use == Use.WRITING_QUERY, reject);
+    }
+  }
+
+  /** MariaDB's driver does so, unless it has the option readOnlyPropagatesToServer and it is on. */
+  private boolean driverIgnoresReadOnly() throws SQLException {
+    if (!connection.getMetaData().getDriverName().startsWith("MariaDB")) {
+      return false;
+    }
+    try {
+      // By reflection, because the library depends on no driver.
+      Object value = connection.unwrap(Class.forName("org.mariadb.jdbc.Connection"));
+      for (String getter : List.of("getContext", "getConf", "readOnlyPropagatesToServer")) {
+        value = value.getClass().getMethod(getter).invoke(value);
+      }
+      return value.equals(false);
+    } catch (ReflectiveOperationException | SQLException olderDriver) {
+      return true;
     }
   }
 
