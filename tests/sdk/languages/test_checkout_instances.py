@@ -159,7 +159,11 @@ async def advertise_another_server(shop: SecureShop) -> None:
     context.load_cert_chain(shop.served / "server.pem", shop.served / "server.key")
     port = free_port()
     async with await asyncio.start_server(record, "127.0.0.1", port, ssl=context):
-        await shop.start("order", TRYPACT_PARTICIPANT_ADVERTISE=f"127.0.0.1:{port}")
+        await shop.start(
+            "order",
+            TRYPACT_PARTICIPANT_LISTEN=f"127.0.0.1:{free_port()}",
+            TRYPACT_PARTICIPANT_ADVERTISE=f"127.0.0.1:{port}",
+        )
         ping = await shop.cli("participant", "ping", "order")
         await asyncio.to_thread(shop.processes["order"].stop)
 
