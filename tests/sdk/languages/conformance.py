@@ -162,5 +162,6 @@ async def check_conformance(
         await target.close()
     # No Try of the examples is pending, and their amounts are integers.
     others = [one for one in report.results if one.name not in ("declined-try", "decimal-places")]
-    assert [one for one in others if one.status is not CaseStatus.PASSED] == []
+    not_passed = [one for one in others if one.status is not CaseStatus.PASSED]
+    assert not not_passed, not_passed
     assert "crash-before-commit" in {one.name for one in report.results}

@@ -38,6 +38,16 @@ def only_the_first(headers: dict[str, str], body: bytes) -> None:
     signatures.verify([KEY], headers | {signatures.SIGNATURE: first}, body, now_us() / 1e6)
 
 
+def without_a_call_key(headers: dict[str, str], body: bytes) -> None:
+    """An instance that has not registered cannot tell another key from its own."""
+    try:
+        signatures.verify([KEY], headers, body, now_us() / 1e6)
+    except signatures.InvalidSignature:
+        if signatures.SIGNATURE not in headers:
+            raise
+        raise web.HTTPServiceUnavailable from None
+
+
 @contextlib.asynccontextmanager
 async def mail_service(check: Check) -> AsyncIterator[str]:
     async def deliver(request: web.Request) -> web.Response:
@@ -60,6 +70,7 @@ async def mail_service(check: Check) -> AsyncIterator[str]:
     ("check", "failing"),
     [
         (with_the_official_library, []),
+        (without_a_call_key, []),
         (lambda *_: None, ["unsigned-call", "wrong-signature", "replayed-call"]),
         (only_if_present, ["unsigned-call"]),
         (without_the_time, ["replayed-call"]),
