@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from functools import cached_property
 
 from msgspec.structs import replace
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
@@ -19,11 +18,6 @@ from trypact_coordinator.ports import (
 
 class SharedStore(MemoryStore):
     """A store whose journals have a Cluster, like those in PostgreSQL."""
-
-    @cached_property
-    def last_heartbeats(self) -> dict[int, int]:
-        """By epoch, also after the end of the lease."""
-        return {}
 
     def cluster_of(self, journal: MemoryJournal) -> MemoryCluster:
         return MemoryCluster(journal)
