@@ -33,7 +33,7 @@ final class ReadOnlyCheck {
 
   /** Checks a method that has joined the fence, until {@link #end}. */
   void begin(PlatformTransactionManager manager, Runnable reject) throws SQLException {
-    // The method's writes then commit under a controller too.
+    // With such a driver, the method's writes commit under a controller too.
     if (driverIgnoresReadOnly()) {
       return;
     }
@@ -43,7 +43,7 @@ final class ReadOnlyCheck {
     }
   }
 
-  /** MariaDB's driver does so, unless it has the option readOnlyPropagatesToServer and it is on. */
+  /** Whether this is MariaDB's driver, and readOnlyPropagatesToServer is missing or off. */
   private boolean driverIgnoresReadOnly() throws SQLException {
     if (!connection.getMetaData().getDriverName().startsWith("MariaDB")) {
       return false;
