@@ -7,6 +7,7 @@ import shlex
 import sqlite3
 import textwrap
 import threading
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
@@ -531,6 +532,21 @@ async def test_reconcile_replays_no_row_that_cleanup_has_deleted(site: Site) -> 
 
     assert "Not checked: bank: 1 of its branches are older than its fence or" in applied.err
     assert (applied.code, site.bank.account) == (6, (990, 0))
+
+
+async def test_reconcile_compares_the_whole_period_if_the_operators_clock_is_ahead(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await asyncio.to_thread(copy, site.bank.file, site.backup)
+    await site.transfer("lost")
+    await site.written()
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
+    real_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: real_ns() + 3_600 * 10**9)
+
+    found = await site.cli("trypact reconcile --since 1h -o json")
+
+    assert (found.code, [row["xid"] for row in json.loads(found.out)]) == (6, ["lost"])
 
 
 async def test_reconcile_repairs_a_participant_beside_a_hostile_one(

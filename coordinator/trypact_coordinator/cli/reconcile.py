@@ -30,7 +30,6 @@ from trypact_coordinator.cli.replay import LostOperation, Replayer
 from trypact_coordinator.cli.tx.actions import user_name
 from trypact_coordinator.core.reconciliation import is_half_done
 from trypact_coordinator.core.transaction import FenceStatus, Kind, fence_of
-from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.message_fields import (
     branch_state_name,
     enum_name,
@@ -41,6 +40,7 @@ from trypact_coordinator.message_fields import (
 )
 from trypact_coordinator.text import plural
 
+_NOTHING_COMPARED = "nothing was compared"
 # A request may wait for two instances of a participant, or for a slow handler.
 _TIMEOUT_MS_MIN = 60_000
 # Ends the comparison with a participant that never returns its last page.
@@ -133,10 +133,12 @@ def reconcile(
     if (actions and not apply) or not set(ignored_results) <= set(actions):
         raise click.UsageError("--action needs --apply, and --ignore-result needs its --action")
     with connected(server, max(timeout, _TIMEOUT_MS_MIN)) as client:
-        now = wall_clock_us()
+        # This machine's clock would shorten the period if it were ahead of the journal's. The call
+        # is not retried, so that a wrong address is reported at once.
+        now = micros(call(client, ListParticipantsRequest(), _NOTHING_COMPARED), "now")
         began_after = max(now - max(age_max, since) * 1_000, 0) if age_max else 0
         begin = partial(
-            _Run, client, now - since * 1_000, began_after, participant, differences_max
+            _Run, client, now, now - since * 1_000, began_after, participant, differences_max
         )
         run, unrepaired = begin(), 0
         with _progress() as progress:
@@ -146,7 +148,7 @@ def reconcile(
             with _progress() as progress:
                 unrepaired = run.repair(reason, actions, ignored_results, progress)
                 run = begin()
-                run.compare(progress, is_second=True)
+                run.compare(progress)
             click.echo(f"Differences after the repair: {_count(run.repairable())}.", err=True)
     _require_agreement(run, unrepaired)
     if 0 < run.retention_ms < since:
@@ -171,6 +173,7 @@ class _Run:
     def __init__(
         self,
         client: AdminClient,
+        now: int,
         since: int,
         began_after: int,
         participant: str,
@@ -178,6 +181,7 @@ class _Run:
     ) -> None:
         self._client = client
         self._differences_max = differences_max
+        self._now = now
         self._since = max(since, 0)
         self._began_after = began_after
         self.participant = participant
@@ -193,19 +197,17 @@ class _Run:
         # The repairs, by unit and outcome.
         self._outcomes: Counter[tuple[str, str]] = Counter()
 
-    def compare(
-        self, progress: Progress, actions: Sequence[str] = (), *, is_second: bool = False
-    ) -> None:
+    def compare(self, progress: Progress, actions: Sequence[str] = ()) -> None:
         """Compare the journal with the fences, and then each fence with the journal."""
-        names, began_at = self._participants(actions, is_second), wall_clock_us()
-        task = progress.add_task("journal", total=began_at - self._since)
+        names = self._participants(actions)
+        task = progress.add_task("journal", total=self._now - self._since)
         for page in self._pages(participant=self.participant, began_after_us=self._began_after):
             self.differences |= _views(page)
             self.transactions += page.compared
             oldest_at = micros(page, "oldest_at") if page.next_cursor else 0
-            progress.update(task, completed=began_at - max(oldest_at, self._since))
+            progress.update(task, completed=self._now - max(oldest_at, self._since))
             if 0 < oldest_at < self._since:
-                hours = (began_at - oldest_at) / 3.6e9
+                hours = (self._now - oldest_at) / 3.6e9
                 progress.update(task, description=f"journal, timers of {hours:.1f} h ago")
         task = progress.add_task("fences", total=len(names))
         for name in names:
@@ -235,12 +237,10 @@ class _Run:
             cursors.add(hash(page.next_cursor))
         self.differences |= found
 
-    def _participants(self, actions: Sequence[str], is_second: bool) -> list[str]:
+    def _participants(self, actions: Sequence[str]) -> list[str]:
         """Return the participants to compare. Raises CommandError if they lack an action."""
-        failure = "nothing was compared"
-        # A wrong address is reported at once.
-        send = call_with_retries if is_second else call
-        listed = send(self._client, ListParticipantsRequest(), failure).participants
+        failure = _NOTHING_COMPARED
+        listed = call_with_retries(self._client, ListParticipantsRequest(), failure).participants
         listed = [each for each in listed if self.participant in ("", each.name)]
         if self.participant and not listed:
             cause = f"no participant {self.participant!r} is registered"
