@@ -7,7 +7,6 @@ import shlex
 import sqlite3
 import textwrap
 import threading
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
@@ -541,8 +540,8 @@ async def test_reconcile_compares_the_whole_period_if_the_operators_clock_is_ahe
     await site.transfer("lost")
     await site.written()
     await asyncio.to_thread(copy, site.backup, site.bank.file)
-    real_ns = time.time_ns
-    monkeypatch.setattr(time, "time_ns", lambda: real_ns() + 3_600 * 10**9)
+    ahead_ns = (now_us() + 3_600_000_000) * 1_000
+    monkeypatch.setattr("time.time_ns", lambda: ahead_ns)
 
     found = await site.cli("trypact reconcile --since 1h -o json")
 
