@@ -82,7 +82,7 @@ async def test_extend_moves_the_deadline_once_and_is_audited(
     [
         ("3d", 5, ["(2h", "the reservation of branch 'stock' expires then", "NOT_EXTENDABLE"]),
         ("10m", 2, ["counts from the start of the transaction, so it must be longer than 30m"]),
-        ("31d", 2, ["timeout_ms"]),
+        ("31d", 2, ["must be between 1ms and 30d"]),
     ],
 )
 async def test_extend_explains_a_rejected_timeout(

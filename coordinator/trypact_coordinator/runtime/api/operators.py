@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 
 from msgspec.structs import replace
+from trypact._command_line.durations import write_ms
 from trypact._protocol.attempts import earlier_attempts, later_attempts
 from trypact._protocol.limits import (
     ACTOR_BYTES_MAX,
@@ -24,7 +25,7 @@ from trypact_coordinator.core.events import (
     SkipCommand,
 )
 from trypact_coordinator.core.transaction import Transaction
-from trypact_coordinator.core.validation import check_range, check_size, check_xid
+from trypact_coordinator.core.validation import check_size, check_xid
 from trypact_coordinator.ports import Backlog, CauseCount, Journal, Page, Query
 from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.api.initiators import Initiators
@@ -74,7 +75,7 @@ class Operators:
                 if isinstance(command, DecideCommand):
                     await self._repairer.inspect_if_in_doubt(xid)
                 elif isinstance(command, ExtendCommand):
-                    check_range("timeout_ms", command.timeout_ms, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX)
+                    _check_timeout(command.timeout_ms)
                 elif isinstance(command, SkipCommand) and not command.journal_only:
                     command = replace(command, row=await self._repairer.close_row(xid, command))
                 elif isinstance(command, ResumeCommand):
@@ -138,3 +139,10 @@ class Operators:
     def queue_status(self, participant: str) -> QueueStatus:
         """Return the state of a participant's queue."""
         return self._dispatcher.queue_status(participant)
+
+
+def _check_timeout(timeout_ms: int) -> None:
+    """Check an extension's timeout. The error has units, because an operator has typed them."""
+    if not TIMEOUT_MS_MIN <= timeout_ms <= TIMEOUT_MS_MAX:
+        limits = f"{write_ms(TIMEOUT_MS_MIN)} and {write_ms(TIMEOUT_MS_MAX)}"
+        raise InvalidArgument("timeout_ms", f"must be between {limits}")
