@@ -132,6 +132,18 @@ class HandlerConnectionsTest {
         .onClose(pool::close);
   }
 
+  /** The other drivers do not know the option. */
+  @TestFactory
+  Stream<DynamicTest> readOnlyMethodMayWriteIfMariaDbIsToldToIgnoreReadOnly() {
+    pool.addDataSourceProperty("readOnlyPropagatesToServer", "false");
+    var manager = TransactionGuard.of(new DataSourceTransactionManager(pool));
+    Fate fate = database.toString().startsWith("jdbc:mariadb") ? Fate.JOINS : Fate.FAILS;
+    var way = new Way("readOnly", fate, writeIn(manager, PROPAGATION_REQUIRED, true));
+
+    return tests("Spring JDBC", new SpringTransactions(manager, pool), List.of(way))
+        .onClose(pool::close);
+  }
+
   private List<Way> ofConnection() {
     Route own = c -> c;
     Route ofStatement = c -> c.createStatement().getConnection();
@@ -229,8 +241,6 @@ class HandlerConnectionsTest {
   }
 
   private List<Way> ofManager(PlatformTransactionManager manager, boolean isJpa) {
-    // MariaDB's driver does not enforce setReadOnly.
-    Fate ofReadOnly = database.toString().startsWith("jdbc:mariadb") ? Fate.JOINS : Fate.FAILS;
     var unguarded = new DataSourceTransactionManager(pool);
     Code separate = writeIn(manager, PROPAGATION_REQUIRES_NEW, false);
     return List.of(
@@ -246,7 +256,7 @@ class HandlerConnectionsTest {
             "another manager",
             Fate.FAILS,
             writeIn(TransactionGuard.of(unguarded), PROPAGATION_REQUIRED, false)),
-        new Way("readOnly", ofReadOnly, writeIn(manager, PROPAGATION_REQUIRED, true)),
+        new Way("readOnly", Fate.FAILS, writeIn(manager, PROPAGATION_REQUIRED, true)),
         new Way(
             "readOnly with REQUIRES_NEW",
             Fate.FAILS,
