@@ -34,7 +34,7 @@ class MemoryCluster:
         self._journal.require_lease()
         store, epoch = self._store, self._journal.epoch
         store.batch += 1
-        store.last_heartbeats[epoch] = store.batch
+        store.last_heartbeats[store.members[epoch].id] = store.batch
         store.members[epoch] = replace(
             store.members[epoch], heartbeat=store.batch, health=health or Health()
         )
@@ -48,8 +48,8 @@ class MemoryCluster:
         members.sort(key=lambda member: member.epoch)
         return [replace(each, shards=len(store.shards_of(each.epoch))) for each in members]
 
-    async def last_heartbeat(self, epoch: int) -> int:
-        return self._store.last_heartbeats.get(epoch, 0)
+    async def last_heartbeat(self, term_id: str) -> int:
+        return self._store.last_heartbeats.get(term_id, 0)
 
     async def read_status(self) -> DatabaseStatus:
         return DatabaseStatus(self._store.now_us(), loss=self._store.loss)

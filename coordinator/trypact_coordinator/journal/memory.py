@@ -79,8 +79,8 @@ class MemoryStore:
         self.audit: list[AuditRow] = []
         # The coordinators that have a lease, by epoch.
         self.members: dict[int, Member] = {}
-        # By epoch, also after the end of the lease.
-        self.last_heartbeats: dict[int, int] = {}
+        # By term id, also after the end of the lease.
+        self.last_heartbeats: dict[str, int] = {}
         # Shard -> the epoch of its holder.
         self.shards: dict[int, int] = {}
         # xid -> shard

@@ -127,11 +127,13 @@ async def test_renew_returns_members_with_increasing_heartbeats(
 async def test_last_heartbeat_outlasts_the_lease_and_a_restart(
     coordinators: list[Coordinator], open_another: Opener
 ) -> None:
-    a, b, _ = coordinators
-    last = (await a.member(a.epoch)).heartbeat
-    await a.journal.close()
-    await open_another().open("a")
-    assert await b.journal.cluster.last_heartbeat(a.epoch) == last > b.term.batch
+    a, journal = coordinators[0], open_another()
+    brief = Coordinator(journal, await journal.open("brief", term_id="first start"))
+    last = (await brief.member(brief.epoch)).heartbeat
+    await journal.close()
+    await open_another().open("brief", term_id="second start")
+    assert await a.journal.cluster.last_heartbeat("first start") == last > a.term.batch
+    assert await a.journal.cluster.last_heartbeat("of a lost history") == 0
 
 
 async def test_members_show_confirmation_of_the_history(

@@ -95,10 +95,11 @@ class Cluster(Protocol):
         """Return all members like `renew`, without a write."""
         ...
 
-    async def last_heartbeat(self, epoch: int) -> int:
+    async def last_heartbeat(self, term_id: str) -> int:
         """Return the last heartbeat of a coordinator, even if its lease has ended.
 
-        For one without a lease, it may return 0 once 100 later epochs have begun.
+        It is 0 for a term that the journal lacks, as after a restore. For one without a lease, it
+        may be 0 once more than 100 later epochs have begun.
         """
         ...
 

@@ -28,7 +28,7 @@ class Fixture:
         self.suspended: list[int] = []
         self.journal = journal
         self.check = HistoryCheck(RuntimeSettings(), self.suspended.append, journal)
-        self.check.start(TERM, "this", INSTANCES, ())
+        self.check.start(TERM, "this", INSTANCES)
 
     async def loss(self, *members: Member) -> str:
         """Return the loss that the next heartbeat records. It must end the term."""
@@ -113,7 +113,7 @@ async def test_later_batch_of_a_coordinator_that_has_just_stopped_is_a_loss_only
     await old.cluster.renew()
     term = await new.open("new", term_id="new")
     check = HistoryCheck(RuntimeSettings(), lambda _: None, new)
-    check.start(term, "new", INSTANCES, await new.cluster.read_members())
+    check.start(term, "new", INSTANCES)
     if not is_restored:
         await old.cluster.renew()
     await old.close()
@@ -124,6 +124,27 @@ async def test_later_batch_of_a_coordinator_that_has_just_stopped_is_a_loss_only
             await check.on_members(await new.cluster.renew())
 
     assert bool(store.loss) is is_restored
+
+
+@pytest.mark.parametrize(("term_id", "is_loss"), [("brief", False), ("of a lost epoch 2", True)])
+async def test_coordinator_that_has_run_between_two_heartbeats_is_known_by_its_id(
+    term_id: str, is_loss: bool
+) -> None:
+    store = SharedStore()
+    steady, brief = MemoryJournal(store), MemoryJournal(store)
+    term = await steady.open("steady", term_id="steady")
+    check = HistoryCheck(RuntimeSettings(), lambda _: None, steady)
+    check.start(term, "steady", INSTANCES)
+    await brief.open("brief", term_id="brief")
+    await brief.cluster.renew()
+    await brief.close()
+
+    check.on_report("bank", "a", signed_position(term.incarnation, term_id, store.batch))
+    with suppress(OwnershipLost):
+        for _ in range(2):
+            await check.on_members(await steady.cluster.renew())
+
+    assert bool(store.loss) is is_loss
 
 
 @pytest.mark.parametrize(

@@ -57,10 +57,10 @@ class SqlCluster(ABC):
     async def read_members(self) -> Sequence[Member]:
         return [_member(row) for row in await self._fetch("read_members", {})]
 
-    async def last_heartbeat(self, epoch: int) -> int:
+    async def last_heartbeat(self, term_id: str) -> int:
         # The check of the history waits for it, so it must not depend on a further connection.
         async with self._renewing():
-            return await self._writer.last_heartbeat(epoch)
+            return await self._writer.last_heartbeat(term_id)
 
     async def confirm_history(self) -> None:
         await self._run_with_lease("confirm_history", {})

@@ -21,6 +21,7 @@ from time import monotonic
 from typing import Any, ClassVar, NoReturn
 
 import structlog
+from msgspec import json
 from msgspec.structs import asdict
 from trypact._protocol import limits
 
@@ -43,6 +44,10 @@ _LOSS_REPORTED = "another coordinator has detected that the journal has lost his
 _LEAVE_CONNECT_TIMEOUT_S = 3
 # The number of shards for the new transactions of each coordinator.
 _NEW_SHARDS = 16
+# The kind of the object with the term ids of recent epochs.
+_TERMS = "terms"
+# The number of earlier epochs whose id and last heartbeat outlast their lease.
+_TERMS_KEPT = 100
 
 log = structlog.get_logger(__name__)
 
@@ -187,13 +192,22 @@ class Writer(ABC):
             "release": version("trypact"),
             "timeline": self._timeline,
             "batch": self.batch,
+            "kept": _TERMS_KEPT,
         }
         self.new_shards = [self.epoch * _NEW_SHARDS + number for number in range(_NEW_SHARDS)]
         self.next_shard = cycle(self.new_shards)
         await self._join(member, self.new_shards)
+        await self._save_term_ids()
         held = [shard for (shard,) in await self.run_named("held_shards")]
         shards = tuple(dict.fromkeys([*self.new_shards, *held]))
         return Term(self._owner, self.epoch, self._incarnation, time, self.batch, shards, *loss)
+
+    async def _save_term_ids(self) -> None:
+        """Keep the ids beyond the end of their leases. The caller has locked the term."""
+        stored = _term_ids(await self.run_named("objects", kind=_TERMS))
+        recent = {epoch: id_ for epoch, id_ in stored.items() if epoch >= self.epoch - _TERMS_KEPT}
+        recent |= {row[0]: row[1] for row in await self.run_named("term_ids")}
+        await self.run_named("save_object", kind=_TERMS, key="", content=json.encode(recent))
 
     async def renew(self, number: int, health: bytes) -> Sequence[Row]:
         """Commit a heartbeat, even during a batch; return the rows of the members."""
@@ -201,8 +215,12 @@ class Writer(ABC):
             "renew", lease_epoch=self.epoch, last=self.batch, number=number, health=health
         )
 
-    async def last_heartbeat(self, epoch: int) -> int:
+    async def last_heartbeat(self, term_id: str) -> int:
         """Read the last heartbeat of any coordinator, even during a batch."""
+        ids = _term_ids(await self._run_beside_batches("objects", kind=_TERMS))
+        epoch = next((epoch for epoch, id_ in ids.items() if id_ == term_id), None)
+        if epoch is None:
+            return 0
         ((number,),) = await self._run_beside_batches("last_heartbeat", epoch=epoch)
         return int(number)
 
@@ -411,3 +429,8 @@ class Writer(ABC):
                 f"batch {self.latest_batch} was durable, and it now ends with batch {batch}"
             )
         return bool(has_lease)
+
+
+def _term_ids(rows: Sequence[Row]) -> dict[int, str]:
+    """Return the ids by epoch from the object's row, which a new journal lacks."""
+    return json.decode(rows[0][0], type=dict[int, str]) if rows else {}
