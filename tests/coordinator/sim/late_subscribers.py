@@ -62,6 +62,9 @@ class LateSubscriber(Simulation):
         await super()._inject_faults()
         await asyncio.wait([subscribing], timeout=1)
 
+    def _instances(self, site: str) -> int:
+        return 2 if site == LATE else 1
+
     async def _subscribe(self) -> None:
         # Shortly after the start of a transaction with a topic, which is then often open.
         rng = random.Random(self.seed + 3)

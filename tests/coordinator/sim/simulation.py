@@ -496,8 +496,12 @@ class Simulation:
             self.oracle.check(in_memory <= most, "I8", f"{in_memory} transactions in memory")
             for site in SITES:
                 status = coordinator.operators.queue_status(site)
-                fits = status.in_flight <= SETTINGS.participant_concurrency
+                fits = status.in_flight <= SETTINGS.participant_concurrency * self._instances(site)
                 self.oracle.check(fits, "I8", f"{status.in_flight} calls in flight to {site}")
+
+    def _instances(self, site: str) -> int:
+        """Return how many instances a participant can have; each adds to its limit of calls."""
+        return 1
 
 
 def _drop(logger: object, name: str, event: object) -> Any:
