@@ -14,7 +14,8 @@ from tests.support.tutorials import check_commands
 
 def test_payment_example_passes_its_tests(postgres_url, tmp_path, processes):
     (tmp_path / "sdk").symlink_to(ROOT / "sdk")
-    # A copy, so that the repository's settings for pytest do not apply.
+    # The repository's settings for pytest must not apply to the example.
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
     shutil.copytree(ROOT / "examples/payment", tmp_path / "examples/payment")
     commands = Block("sh", f"{COMMANDS.text.strip()} >tests.log 2>&1 || cat tests.log\n")
 
