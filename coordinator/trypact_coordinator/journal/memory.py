@@ -96,6 +96,7 @@ class MemoryStore:
             del self.members[epoch]
         self.epoch += 1
         self.members[self.epoch] = Member(self.epoch, term_id, name, address, self.batch, 0)
+        self.last_heartbeats[term_id] = self.batch
         return self.epoch
 
     def shards_of(self, epoch: int) -> list[int]:
@@ -132,6 +133,7 @@ class MemoryJournal:
     def __init__(self, store: MemoryStore | None = None) -> None:
         self.store = store or MemoryStore()
         self.epoch = 0
+        self._term_id = ""
         # The shards for new transactions.
         self.new_shards = range(0)
         self.held_shards: set[int] = set()
@@ -142,7 +144,7 @@ class MemoryJournal:
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
         store = self.store
-        self._open = True
+        self._open, self._term_id = True, term_id
         self.epoch = epoch = store.join(owner, address, term_id)
         self.new_shards = range(epoch * _NEW_SHARDS, (epoch + 1) * _NEW_SHARDS)
         store.shards |= dict.fromkeys(self.new_shards, epoch)
@@ -158,7 +160,7 @@ class MemoryJournal:
 
     async def last_batch(self) -> int:
         self.require_open()
-        return self.store.batch
+        return self.store.last_heartbeats[self._term_id] if self.cluster else self.store.batch
 
     async def accept_loss(self, audit: AuditEntry) -> None:
         await self.audit.write(audit)

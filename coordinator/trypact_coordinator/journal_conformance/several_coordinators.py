@@ -129,7 +129,9 @@ async def test_last_heartbeat_outlasts_the_lease_and_a_restart(
 ) -> None:
     a, journal = coordinators[0], open_another()
     brief = Coordinator(journal, await journal.open("brief", term_id="first start"))
-    last = (await brief.member(brief.epoch)).heartbeat
+    await brief.journal.cluster.renew()
+    await brief.begin("x")
+    last = await journal.last_batch()
     await journal.close()
     await open_another().open("brief", term_id="second start")
     assert await a.journal.cluster.last_heartbeat("first start") == last > a.term.batch

@@ -98,8 +98,9 @@ class Cluster(Protocol):
     async def last_heartbeat(self, term_id: str) -> int:
         """Return the last heartbeat of a coordinator, even if its lease has ended.
 
-        It is 0 for a term that the journal lacks, as after a restore. For one without a lease, it
-        may be 0 once more than 100 later epochs have begun.
+        It is at least each `Journal.last_batch` of that term, unless history was lost. It is 0 for
+        a term that the journal lacks, as after a restore. For one without a lease, it may be 0 once
+        more than 100 later epochs have begun.
         """
         ...
 

@@ -126,9 +126,12 @@ async def test_later_batch_of_a_coordinator_that_has_just_stopped_is_a_loss_only
     assert bool(store.loss) is is_restored
 
 
-@pytest.mark.parametrize(("term_id", "is_loss"), [("brief", False), ("of a lost epoch 2", True)])
+@pytest.mark.parametrize(
+    ("term_id", "lost_batches", "is_loss"),
+    [("brief", 0, False), ("brief", 1, True), ("of a lost epoch 2", 0, True)],
+)
 async def test_coordinator_that_has_run_between_two_heartbeats_is_known_by_its_id(
-    term_id: str, is_loss: bool
+    term_id: str, lost_batches: int, is_loss: bool
 ) -> None:
     store = SharedStore()
     steady, brief = MemoryJournal(store), MemoryJournal(store)
@@ -139,12 +142,14 @@ async def test_coordinator_that_has_run_between_two_heartbeats_is_known_by_its_i
     await brief.cluster.renew()
     await brief.close()
 
-    check.on_report("bank", "a", signed_position(term.incarnation, term_id, store.batch))
+    known = signed_position(term.incarnation, term_id, store.batch + lost_batches)
+    check.on_report("bank", "a", known)
     with suppress(OwnershipLost):
         for _ in range(2):
             await check.on_members(await steady.cluster.renew())
 
     assert bool(store.loss) is is_loss
+    assert is_loss or (await check.exchange_position("bank", "a", known)).term_id == "steady"
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,7 @@ async def check_rows(journal: str) -> None:
     assert report.problems == ()
     assert (report.transactions, report.open, report.stuck, report.paused) == (11, 7, 4, 1)
     classes = {kind: cls for cls, kind in sql_objects._KINDS.items()}
-    encoded = "SELECT kind, content FROM objects WHERE kind NOT IN ('converted', 'tables')"
+    encoded = "SELECT kind, content FROM objects WHERE kind NOT IN ('converted', 'tables', 'terms')"
     objects = execute(journal, encoded)
     assert {"instance", "token", "alert", "fence"} <= {kind for kind, _ in objects}
     for kind, content in objects:

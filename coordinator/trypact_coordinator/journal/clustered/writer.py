@@ -196,8 +196,9 @@ class Writer(ABC):
         }
         self.new_shards = [self.epoch * _NEW_SHARDS + number for number in range(_NEW_SHARDS)]
         self.next_shard = cycle(self.new_shards)
-        await self._join(member, self.new_shards)
+        # First, because a takeover of shards shortens the wait for locks in its commit.
         await self._save_term_ids()
+        await self._join(member, self.new_shards)
         held = [shard for (shard,) in await self.run_named("held_shards")]
         shards = tuple(dict.fromkeys([*self.new_shards, *held]))
         return Term(self._owner, self.epoch, self._incarnation, time, self.batch, shards, *loss)
@@ -207,6 +208,7 @@ class Writer(ABC):
         stored = _term_ids(await self.run_named("objects", kind=_TERMS))
         recent = {epoch: id_ for epoch, id_ in stored.items() if epoch >= self.epoch - _TERMS_KEPT}
         recent |= {row[0]: row[1] for row in await self.run_named("term_ids")}
+        recent[self.epoch] = self._id
         await self.run_named("save_object", kind=_TERMS, key="", content=json.encode(recent))
 
     async def renew(self, number: int, health: bytes) -> Sequence[Row]:
@@ -218,7 +220,8 @@ class Writer(ABC):
     async def last_heartbeat(self, term_id: str) -> int:
         """Read the last heartbeat of any coordinator, even during a batch."""
         ids = _term_ids(await self._run_beside_batches("objects", kind=_TERMS))
-        epoch = next((epoch for epoch, id_ in ids.items() if id_ == term_id), None)
+        # A start has two epochs if it has repeated a commit that Galera reported as a conflict.
+        epoch = max((epoch for epoch, id_ in ids.items() if id_ == term_id), default=None)
         if epoch is None:
             return 0
         ((number,),) = await self._run_beside_batches("last_heartbeat", epoch=epoch)
