@@ -59,7 +59,7 @@ def test_simulation_covers_every_fault_and_outcome():
         "no answer within",
         "LateAnswer(",
         "Retry(",
-        "Pending()",
+        "Pending(",
         "Refused(",
         "pivot sent",
         "TRY x0/pivot",
