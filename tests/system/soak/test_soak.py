@@ -122,6 +122,7 @@ def test_simulation_suite_counts_runs() -> None:
         ["three coordinators", "1"],
         ["three coordinators, and a failover that loses commits", "1"],
         ["one coordinator, and a participant that is restored", "1"],
+        ["three coordinators, and orders that are paid later", "1"],
     ]
     assert all(len(row) == len(table.header) for row in table.rows)
 
