@@ -101,10 +101,10 @@ def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: 
     assert len(rows) == 3
 
 
-@pytest.mark.soak
 def test_deploy_page_starts_a_coordinator_with_the_shown_mysql_privileges(
     sandbox: Sandbox, mysql_server: MySqlServer
 ) -> None:
+    """The user is new, so the server has not cached its password, as after a restart."""
     grants, start = sections("docs/how-to/deploy.md")["MySQL or MariaDB"]
     for statement in grants.text.strip().splitlines():
         mysql_server.execute(statement)

@@ -185,6 +185,8 @@ class MysqlDatabase(Database):
             # An UPDATE counts the rows that it has found, even if their values stay the same.
             client_flag=FOUND_ROWS,
             program_name=application_name,
+            # Without TLS, a user's first login after each start of MySQL needs the server's key.
+            allow_public_key_retrieval=True,
             **self._url.arguments,
         )
         try:
