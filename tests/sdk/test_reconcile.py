@@ -289,7 +289,7 @@ async def test_age_max_leaves_out_an_older_transaction_with_a_recent_call(
     (found,) = json.loads((await site.cli("trypact reconcile -o json")).out)
     # The compared hour begins just before the Confirm.
     now = found["replays"][0]["at_us"] - 1 + 3_600_000_000
-    monkeypatch.setattr("trypact_coordinator.cli.reconcile.wall_clock_us", lambda: now)
+    monkeypatch.setattr("trypact_coordinator.cli.reconcile._journal_time", lambda _: now)
 
     for option, xids in (("", ["old"]), ("--age-max 2h", ["old"]), ("--age-max 1h", [])):
         assert (await site.cli(f"trypact reconcile --since 1h {option} -o ids")).out.split() == xids

@@ -133,9 +133,7 @@ def reconcile(
     if (actions and not apply) or not set(ignored_results) <= set(actions):
         raise click.UsageError("--action needs --apply, and --ignore-result needs its --action")
     with connected(server, max(timeout, _TIMEOUT_MS_MIN)) as client:
-        # This machine's clock would shorten the period if it were ahead of the journal's. The call
-        # is not retried, so that a wrong address is reported at once.
-        now = micros(call(client, ListParticipantsRequest(), _NOTHING_COMPARED), "now")
+        now = _journal_time(client)
         began_after = max(now - max(age_max, since) * 1_000, 0) if age_max else 0
         begin = partial(
             _Run, client, now, now - since * 1_000, began_after, participant, differences_max
@@ -165,6 +163,14 @@ def reconcile(
         )
         fix = "Rerun the command with a longer --since."
         raise CommandError("the comparison may miss lost transactions", cause, fix, PARTLY_DONE)
+
+
+def _journal_time(client: AdminClient) -> int:
+    """Read the time, because this machine's clock would shorten the period if it were ahead.
+
+    The call is not retried, so that a wrong address is reported at once.
+    """
+    return micros(call(client, ListParticipantsRequest(), _NOTHING_COMPARED), "now")
 
 
 class _Run:
