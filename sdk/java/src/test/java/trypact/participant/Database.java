@@ -111,6 +111,11 @@ public final class Database {
         .getBytes(UTF_8);
   }
 
+  /** Adds a call timeout, with which a lock wait lasts 4 s instead of 1 s. */
+  public static byte[] withLongTimeout(byte[] body) {
+    return new String(body, UTF_8).replaceFirst("\\{", "{\"timeout_ms\": 10000, ").getBytes(UTF_8);
+  }
+
   public static Participant.Response send(Participant participant, byte[] body) throws IOException {
     return participant.handle(signedHeaders(body)::get, new ByteArrayInputStream(body));
   }

@@ -534,7 +534,12 @@ class StaleEntitiesTest {
   private void runConcurrently(Runnable handler) throws Exception {
     runs.set(0);
     Participant participant = participant(_ -> handler.run());
-    Callable<String> call = () -> Database.call(participant, Database.id(), "try", "null");
+    // On a busy machine, the first call can hold its lock for over a second while classes load.
+    Callable<String> call =
+        () -> {
+          byte[] body = Database.body(Database.id(), "tcc", "try", "null");
+          return Database.describe(Database.send(participant, Database.withLongTimeout(body)));
+        };
     var threads = Executors.newFixedThreadPool(8);
     var answers = new ArrayList<String>();
     for (var answer : threads.invokeAll(Collections.nCopies(24, call))) {
