@@ -534,7 +534,7 @@ class StaleEntitiesTest {
   private void runConcurrently(Runnable handler) throws Exception {
     runs.set(0);
     Participant participant = participant(_ -> handler.run());
-    // On a busy machine, the first call can hold its lock for over a second while classes load.
+    // On a busy machine, a call can hold its lock for over a second.
     Callable<String> call =
         () -> {
           byte[] body = Database.body(Database.id(), "tcc", "try", "null");
