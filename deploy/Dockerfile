@@ -1,7 +1,7 @@
 # The coordinator and the command line, run as an unprivileged user:
-#   docker build -f deploy/Dockerfile -t trypact:0.8.0 .
+#   docker build -f deploy/Dockerfile -t trypact:0.9.0 .
 # The target `shop` adds the sample shop:
-#   docker build -f deploy/Dockerfile --target shop -t trypact-shop:0.8.0 .
+#   docker build -f deploy/Dockerfile --target shop -t trypact-shop:0.9.0 .
 
 # The build backend stays in this stage.
 FROM python:3.15-slim-trixie AS wheels

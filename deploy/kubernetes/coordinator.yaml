@@ -111,7 +111,7 @@ spec:
               app.kubernetes.io/instance: "trypact"
       containers:
         - name: coordinator
-          image: trypact:0.8.0
+          image: trypact:0.9.0
           imagePullPolicy: IfNotPresent
           resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"1","memory":"512Mi"}}
           securityContext:

@@ -10,7 +10,7 @@
   </parent>
   <groupId>example</groupId>
   <artifactId>dubbo-shop</artifactId>
-  <version>0.8.0</version>
+  <version>0.9.0</version>
 
   <properties>
     <java.version>25</java.version>
@@ -20,7 +20,7 @@
     <dependency>
       <groupId>trypact</groupId>
       <artifactId>trypact</artifactId>
-      <version>0.8.0</version>
+      <version>0.9.0</version>
     </dependency>
     <dependency>
       <groupId>org.springframework.boot</groupId>
