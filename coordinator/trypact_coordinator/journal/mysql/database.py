@@ -187,6 +187,8 @@ class MysqlDatabase(Database):
             program_name=application_name,
             # Without TLS, a user's first login after each start of MySQL needs the server's key.
             allow_public_key_retrieval=True,
+            # For PAM, LDAP and IAM. The driver sends such a password only over TLS or a socket.
+            enable_cleartext_plugin=True,
             **self._url.arguments,
         )
         try:

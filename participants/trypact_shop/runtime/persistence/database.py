@@ -5,6 +5,7 @@ columns. So no assignment in this package reads a column that its statement has 
 """
 
 import asyncio
+import os
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -126,9 +127,13 @@ def _mysql_engine(url: URL, isolation_level: str = "READ COMMITTED") -> Engine:
     return create_engine(
         url,
         isolation_level=isolation_level,
-        # DATETIME has no time zone, so NOW() must be in UTC. The default lock wait of 50 s
-        # would outlast the request.
-        connect_args={"init_command": "SET time_zone = '+00:00', innodb_lock_wait_timeout = 4"},
+        connect_args={
+            # DATETIME has no time zone, so NOW() must be in UTC. The default lock wait of 50 s
+            # would outlast the request.
+            "init_command": "SET time_zone = '+00:00', innodb_lock_wait_timeout = 4",
+            # PyMySQL would send a string in Latin-1, although the server has hashed it in UTF-8.
+            "password": os.fsencode(url.password or ""),
+        },
         pool_size=8,
         max_overflow=8,
         pool_pre_ping=True,
