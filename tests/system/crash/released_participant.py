@@ -26,11 +26,10 @@ def main(database: str, coordinators: str, listen: str, instance: str) -> None:
 
         confirm = cancel = try_
 
+    @served.subscribe(release, verb=f"on_{release}", request=Move)
     def receive(call: trypact.Call[Move], connection: Connection) -> None:
         account.move(call, connection)
 
-    receive.__name__ = f"on_{release}"
-    served.subscribe(release, request=Move)(receive)
     served.run(listen, coordinator=coordinators, instance=instance)
 
 
