@@ -94,6 +94,8 @@ class PaymentOracle(Oracle):
             self.check(is_held, "expiry", f"{tx.xid} is confirmed with an expired reservation")
         elif why.cause in (CancelCause.DEADLINE, CancelCause.GIVEN_UP) and not tx.paused:
             since = max(self.paid_at.get(tx.xid, NEVER), self.faults_ended_at)
+            # The coordinators' clocks, which set the deadline, do not follow the database's back.
+            since += self.clock_set_back_us
             self.check(since > tx.deadline_at - _CALM_US, "sale", f"{tx.xid} is paid and cancelled")
 
 
