@@ -127,7 +127,7 @@ soak: .venv/.dev ## Run all that is too long for CI; PART=fence-tests runs one p
 
 .PHONY: reliability
 reliability: servers ## Update docs/reliability.md, reusing the results of soak
-	@PYTHONUNBUFFERED=1 $(PYTHON_IN_VENV) -m tests.system.reliability
+	@PYTHONUNBUFFERED=1 $(PYTHON_IN_VENV) -m tests.system.reliability $(ARGS)
 
 .PHONY: ci
 ci: ## Run everything that CI runs

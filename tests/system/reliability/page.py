@@ -1,7 +1,6 @@
 """Writes docs/reliability.md from the figures in docs/reliability.json."""
 
 import textwrap
-import tomllib
 from collections.abc import Mapping
 
 import msgspec
@@ -31,11 +30,6 @@ class Figures(msgspec.Struct):
     versions: dict[str, str] = {}
 
 
-def current_version() -> str:
-    """Return the version of the working tree."""
-    return str(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"])
-
-
 def current_figures(suites: Mapping[str, Part], results: Results) -> Figures:
     """Return the figures of the working tree, after running the suites that have no result for it.
 
@@ -52,7 +46,7 @@ def current_figures(suites: Mapping[str, Part], results: Results) -> Figures:
             raise SystemExit(f"the page is unchanged, because {name} has not passed on this code")
         figures.tables[name] = result.table
         figures.runs[name] = result.conditions
-        figures.versions[name] = current_version()
+        figures.versions[name] = result.version
     return figures
 
 

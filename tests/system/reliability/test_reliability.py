@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.system.reliability.page import PAGE, current_version, load, render
+from tests.system.reliability.page import PAGE, load, render
 from tests.system.soak.parts import SUITES
+from tests.system.soak.results import current_version
 
 pytestmark = pytest.mark.long
 

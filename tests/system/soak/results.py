@@ -3,6 +3,7 @@
 import hashlib
 import subprocess
 import time
+import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,6 +26,12 @@ class Result(msgspec.Struct, frozen=True):
     # The date, the machine and the commit.
     conditions: str
     code_hash: str
+    version: str
+
+
+def current_version() -> str:
+    """Return the version of the working tree."""
+    return str(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"])
 
 
 @dataclass(frozen=True)
@@ -32,6 +39,8 @@ class Results:
     """The result of the latest full run of each suite in a clone."""
 
     repository: Path = ROOT
+    # The suites that the maintainer knows to be untouched by the changes since their run.
+    untouched: frozenset[str] = frozenset()
 
     def record(self, name: str, part: Part, extent: Extent) -> None:
         """Run a part, and keep its figures unless it was shortened or the code has changed."""
@@ -47,7 +56,8 @@ class Results:
         print(*table.lines(), sep="\n")
         if code_hash == self._code_hash():
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(msgspec.json.encode(Result(table, conditions, code_hash)))
+            result = Result(table, conditions, code_hash, current_version())
+            path.write_bytes(msgspec.json.encode(result))
 
     def current(self, name: str) -> Result | None:
         """Return the result of a suite, if it belongs to the code of the working tree."""
@@ -55,7 +65,8 @@ class Results:
             result = msgspec.json.decode(self._path(name).read_bytes(), type=Result)
         except FileNotFoundError, msgspec.DecodeError:
             return None
-        return result if result.code_hash == self._code_hash() else None
+        is_untouched = name in self.untouched and result.version == current_version()
+        return result if is_untouched or result.code_hash == self._code_hash() else None
 
     def _path(self, name: str) -> Path:
         return self.repository / "build/soak" / f"{name}.json"

@@ -67,6 +67,19 @@ def test_result_is_current_until_the_code_changes(
     assert (results.current("first") is not None) is is_current
 
 
+def test_result_of_an_untouched_suite_outlasts_a_change_but_not_its_version(
+    results: Results, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "pyproject.toml").write_text("changed")
+    assert results.current("first") is None
+    assert Results(tmp_path, frozenset({"second"})).current("first") is None
+    assert Results(tmp_path, frozenset({"first"})).current("first") is not None
+
+    monkeypatch.setattr("tests.system.soak.results.current_version", lambda: "99.0.0")
+
+    assert Results(tmp_path, frozenset({"first"})).current("first") is None
+
+
 def test_result_is_not_kept_when_the_code_changes_during_the_run(
     results: Results, tmp_path: Path
 ) -> None:
