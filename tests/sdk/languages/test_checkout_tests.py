@@ -42,7 +42,7 @@ def test_example_checkout_passes_its_tests(
         variables |= {"GOFLAGS": f"-race {flags}", "HOME": str(Path.home())}
     for folder in ("sdk", "examples"):
         (tmp_path / folder).symlink_to(ROOT / folder)
-    [start], run = GUIDE["Test a checkout"], GUIDE[runner][-1]
+    start, run = GUIDE["`go test`"][-2], GUIDE[runner][-1]
     blocks = [start, Block("sh", f"{run.text.strip()} >tests.log 2>&1\n")]
 
     check_commands(blocks, "", postgres_url, tmp_path, DATABASE_URL=postgres_url, **variables)
