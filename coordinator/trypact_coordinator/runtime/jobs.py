@@ -63,7 +63,7 @@ class Jobs:
             wake: when it is set, the next step begins at once.
             delay_s: the pause before the first step.
         """
-        repeating = self._repeat(step, interval_s, vital, wake or asyncio.Event(), delay_s)
+        repeating = self._repeat(step, interval_s, vital, wake, delay_s)
         self._tasks[asyncio.create_task(repeating, name=step.__qualname__)] = stage
 
     def fail(self, error: CoordinatorError) -> None:
@@ -84,7 +84,7 @@ class Jobs:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _repeat(
-        self, step: Step, interval_s: float, vital: bool, wake: asyncio.Event, delay_s: float
+        self, step: Step, interval_s: float, vital: bool, wake: asyncio.Event | None, delay_s: float
     ) -> None:
         name = step.__qualname__
         # The kinds of errors that were logged since the last success.
@@ -110,7 +110,15 @@ class Jobs:
                 if type(error) not in logged:
                     log.error("step failed; will retry", step=name, exc_info=error)
                 logged.add(type(error))
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(interval_s):
-                    await wake.wait()
-            wake.clear()
+            await _pause(interval_s, wake)
+
+
+async def _pause(seconds: float, wake: asyncio.Event | None) -> None:
+    if wake is None:
+        # This is cheaper than a timeout, which cancels the task and raises two exceptions.
+        await asyncio.sleep(seconds)
+        return
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await wake.wait()
+    wake.clear()

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
-from trypact_coordinator.core.events import Ok, Refused
+from trypact_coordinator.core.events import Ok, Pending, Refused
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step import tombstone
 from trypact_coordinator.core.transaction import Decision, Operation, State, Transaction
@@ -21,6 +21,59 @@ from tests.coordinator.runtime.shop import (
     turns_until,
 )
 from tests.support.waiting import SECONDS_MAX
+
+
+async def pending_order() -> ScriptedCoordinator:
+    """Return a coordinator whose order `x` waits in the journal for a poll in 5 s."""
+    shop = ScriptedCoordinator(replace(SETTINGS, sweep_every_ms=1))
+    await shop.open()
+    run = shop.execute("x", STOCK, until=WaitUntil.PENDING)
+    await shop.answer(Pending())
+    await run
+    await memory_is_empty(shop)
+    return shop
+
+
+def observe_sweeps(shop: ScriptedCoordinator) -> asyncio.Queue[list[str]]:
+    """Return a queue that receives the xids of each search for timers."""
+    pages: asyncio.Queue[list[str]] = asyncio.Queue()
+    search = shop.journal.due
+
+    async def due(now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
+        page = await search(now, after, limit)
+        pages.put_nowait([each.transaction.xid for each in page])
+        return page
+
+    shop.journal.due = due  # type: ignore[method-assign]
+    return pages
+
+
+async def test_sweeper_reads_an_order_once_while_its_poll_awaits_the_answer() -> None:
+    shop = await pending_order()
+    pages = observe_sweeps(shop)
+    shop.now_us += 6 * SECOND
+    async with asyncio.timeout(SECONDS_MAX):
+        assert [await pages.get() for _ in range(5)] == [["x"], [], [], [], []]
+
+    assert shop.transport.unanswered == 1
+    await shop.coordinator.stop(grace_ms=0)
+
+
+async def test_sweeper_reads_a_timer_again_after_a_rejected_record() -> None:
+    shop = await pending_order()
+    pages = observe_sweeps(shop)
+    shop.now_us += 6 * SECOND
+    async with asyncio.timeout(SECONDS_MAX):
+        assert [await pages.get() for _ in range(2)] == [["x"], []]
+        shop.journal.refuse_next = True
+        await shop.answer(Ok())
+        while await pages.get() != ["x"]:
+            pass
+    await shop.answer(Ok(), calls=2)
+    await memory_is_empty(shop)
+
+    assert (await shop.coordinator.initiators.get("x")).state is State.CONFIRMED
+    await shop.coordinator.stop(grace_ms=0)
 
 
 async def test_sweeper_ignores_outdated_page() -> None:
@@ -138,7 +191,7 @@ async def test_sweeper_searches_recent_timers_during_a_slow_recovery_scan() -> N
         assert await cursors.get() == 0
         while await cursors.get() != 0:
             pass
-        assert shop.now_us - 6 * SECOND < await cursors.get() < shop.now_us
+        assert await cursors.get() == shop.now_us
     await shop.coordinator.stop(grace_ms=0)
 
 
