@@ -5,6 +5,7 @@ matched to their calls by key and may arrive in any order.
 """
 
 import asyncio
+import math
 from collections import OrderedDict
 from typing import Any
 
@@ -26,9 +27,9 @@ Key = tuple[str, str, int, int]
 # A call, the callback for its answer, and the end of its timeout on the event loop's clock.
 PendingCall = tuple[Call, AnswerCallback, float]
 
-# Timeouts are checked at this interval for all calls together, which costs less than a timer for
+# One timer checks all calls, this long after the earliest timeout. That costs less than a timer for
 # each call.
-_TIMEOUT_INTERVAL = 0.05
+_TIMEOUT_DELAY_S = 0.05
 # The number of timed-out calls of one stream whose late answers are accepted. At 256 concurrent
 # calls with a timeout of 5 s, these are the calls of at least 80 s.
 TIMED_OUT_CALLS_MAX = 4_096
@@ -50,7 +51,9 @@ class CallStream:
         # Calls that have timed out, oldest first. The participant may still answer them.
         self._timed_out: OrderedDict[Key, tuple[Call, AnswerCallback]] = OrderedDict()
         self._loop = asyncio.get_running_loop()
+        # The timer, and the timeout for which it is set. That call may have its answer by now.
         self._timeout_handle: asyncio.TimerHandle | None = None
+        self._earliest_timeout_at = math.inf
         # Whether the participant has sent any message.
         self.has_received = False
         self._answers_left = SURPLUS_ANSWERS_MAX
@@ -69,13 +72,14 @@ class CallStream:
             first_call, callback, _ = self._pending[key]
             replaced = Unknown("ABORTED: the same call was sent again")
             self._loop.call_soon(callback, first_call, replaced)
-        pending = self._pending[key] = (call, done, now + call.timeout_ms / 1000)
+        times_out_at = now + call.timeout_ms / 1000
+        pending = self._pending[key] = (call, done, times_out_at)
         size_bytes = len(branch.payload) + (METADATA_BYTES_MAX if call.metadata else 0)
         for _, result in call.shared_results:
             size_bytes += len(result)
         self._send_buffer.put(pending, size_bytes + _CALL_BYTES)
-        if self._timeout_handle is None:
-            self._timeout_handle = self._loop.call_later(_TIMEOUT_INTERVAL, self._check_timeouts)
+        if times_out_at < self._earliest_timeout_at:
+            self._set_timer(times_out_at)
 
     async def run(self, stream: Any) -> tuple[grpc.StatusCode, Unknown]:
         """Send calls and process answers until the stream ends; return its status and an answer.
@@ -113,9 +117,7 @@ class CallStream:
 
     def take_pending(self) -> list[tuple[Call, AnswerCallback]]:
         """Remove and return all pending calls."""
-        if self._timeout_handle is not None:
-            self._timeout_handle.cancel()
-            self._timeout_handle = None
+        self._set_timer(math.inf)
         calls = [(call, done) for call, done, _ in self._pending.values()]
         self._pending.clear()
         return calls
@@ -143,11 +145,21 @@ class CallStream:
         call, done, _ = pending
         done(call, answer)
 
+    def _set_timer(self, times_out_at: float) -> None:
+        """Replace the timer with one for a timeout, or with none if that is infinite."""
+        if self._timeout_handle is not None:
+            self._timeout_handle.cancel()
+        self._timeout_handle, self._earliest_timeout_at = None, times_out_at
+        if times_out_at < math.inf:
+            check_at = times_out_at + _TIMEOUT_DELAY_S
+            self._timeout_handle = self._loop.call_at(check_at, self._check_timeouts)
+
     def _check_timeouts(self) -> None:
         """Answer the calls that have timed out."""
-        self._timeout_handle = None
         now = self._loop.time()
         expired = [key for key, (_, _, at) in self._pending.items() if at <= now]
+        later = (at for _, _, at in self._pending.values() if at > now)
+        self._set_timer(min(later, default=math.inf))
         if expired:
             # Otherwise the buffer of a participant that does not read would grow.
             self._send_buffer.remove_if(lambda pending: pending[2] <= now)
@@ -160,8 +172,6 @@ class CallStream:
             if len(self._timed_out) > TIMED_OUT_CALLS_MAX:
                 self._timed_out.popitem(last=False)
             done(call, _TIMED_OUT)
-        if self._pending and self._timeout_handle is None:
-            self._timeout_handle = self._loop.call_later(_TIMEOUT_INTERVAL, self._check_timeouts)
 
 
 def _read(data: bytes) -> participant_pb2.CallStreamResponse | None:
