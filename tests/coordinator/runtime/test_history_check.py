@@ -82,6 +82,16 @@ async def test_position_of_a_new_coordinator_does_not_hide_a_lost_one(fixture: F
     assert "bank a has received batch 101" in await fixture.loss(new)
 
 
+async def test_deadlines_are_suspended_until_a_delayed_report_is_checked(fixture: Fixture) -> None:
+    new = Member(7, "new", "new", "new:7000", 105, 16)
+    fixture.check.on_report("bank", "b", JournalPosition())
+    fixture.check.on_report("bank", "a", signed_position("journal", "new", 105))
+    await fixture.check.on_members(())
+    fixture.check.on_report("bank", "a", signed_position("journal", "earlier", 101))
+    await fixture.check.on_members([new])
+    assert "bank a has received batch 101" in await fixture.loss(new)
+
+
 async def test_later_batch_of_a_coordinator_in_a_restored_backup_is_a_loss(
     fixture: Fixture,
 ) -> None:

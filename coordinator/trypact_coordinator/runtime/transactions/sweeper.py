@@ -24,6 +24,8 @@ from trypact_coordinator.runtime.transactions.driver import Driver
 # backup holds back vacuum, because it then also reads the transactions that were closed since.
 _RECOVERY_SCAN_SHARE = 0.02
 _RECOVERY_SCAN_PAUSE_S_MAX = 600
+# The search for due timers begins this long before the last one, for records that were in flight.
+_DUE_OVERLAP_US = 2 * SECOND
 
 
 class Sweeper:
@@ -58,8 +60,7 @@ class Sweeper:
         self._unrecovered: list[int] = []
         # Set when shards were taken over.
         self.wake = asyncio.Event()
-        # Where the next search for timers begins. Before it, the index has the timers whose calls
-        # await an answer, and until a vacuum also those that were replaced.
+        # No earlier timer is due. The index keeps the entries of expired timers until a vacuum.
         self._due_since = 0
         # Set when all transactions of the first shards are resumed.
         self.recovered = asyncio.Event()
@@ -80,7 +81,6 @@ class Sweeper:
                 del self._unrecovered[0]
                 self._due_since = 0
             self.recovered.set()
-            self._due_since = min(self._due_since, self._driver.pop_earliest_dropped_timer())
             self._due_since = await self._resume_due(self._due_since, self._wait_between_pages)
         except JournalUnavailable as error:
             self.read_error = str(error)
@@ -118,14 +118,17 @@ class Sweeper:
             await pause()
 
     async def _resume_due(self, since: int, pause: Step) -> int:
-        """Resume the transactions whose timer is between an instant and now; return that time."""
-        now, after = self._clock.now(), (since, "")
+        """Resume transactions whose timer is due; return where the next search must begin."""
+        now = self._clock.now()
+        after, earliest = (since, ""), now - _DUE_OVERLAP_US
         while True:
             with self._driver.removals() as removed:
                 page = await self._journal.due(now, after, self._settings.sweep_page_size)
                 await self._resume([due.transaction for due in page], removed)
+            # A timer is searched until it is gone, because its next record may be rejected.
+            earliest = min([earliest, *(due.due_at for due in page)])
             if len(page) < self._settings.sweep_page_size:
-                return now
+                return earliest
             after = (page[-1].due_at, page[-1].transaction.xid)
             await pause()
 
