@@ -48,13 +48,15 @@ def observe_sweeps(shop: ScriptedCoordinator) -> asyncio.Queue[list[str]]:
     return pages
 
 
-async def test_sweeper_reads_an_order_once_while_its_poll_awaits_the_answer() -> None:
+async def test_only_every_eighth_search_reads_an_order_whose_poll_awaits_its_answer() -> None:
     shop = await pending_order()
     pages = observe_sweeps(shop)
     shop.now_us += 6 * SECOND
     async with asyncio.timeout(SECONDS_MAX):
-        assert [await pages.get() for _ in range(5)] == [["x"], [], [], [], []]
+        first, *later = [await pages.get() for _ in range(17)]
 
+    assert first == ["x"]
+    assert later.count(["x"]) == 2
     assert shop.transport.unanswered == 1
     await shop.coordinator.stop(grace_ms=0)
 
@@ -64,15 +66,33 @@ async def test_sweeper_reads_a_timer_again_after_a_rejected_record() -> None:
     pages = observe_sweeps(shop)
     shop.now_us += 6 * SECOND
     async with asyncio.timeout(SECONDS_MAX):
-        assert [await pages.get() for _ in range(2)] == [["x"], []]
+        assert await pages.get() == ["x"]
         shop.journal.refuse_next = True
         await shop.answer(Ok())
+        await memory_is_empty(shop)
+        pages = observe_sweeps(shop)
         while await pages.get() != ["x"]:
             pass
     await shop.answer(Ok(), calls=2)
     await memory_is_empty(shop)
 
     assert (await shop.coordinator.initiators.get("x")).state is State.CONFIRMED
+    await shop.coordinator.stop(grace_ms=0)
+
+
+async def test_sweeper_finds_a_timer_that_appears_after_its_search() -> None:
+    """A crash of PostgreSQL may lose a lazy record, which the journal then writes again."""
+    shop = await pending_order()
+    lost = shop.journal.store.transactions.pop("x")
+    pages = observe_sweeps(shop)
+    shop.now_us += 6 * SECOND
+    async with asyncio.timeout(SECONDS_MAX):
+        assert await pages.get() == []
+        shop.journal.store.transactions["x"] = lost
+        while await pages.get() != ["x"]:
+            pass
+
+    await turns_until(lambda: shop.transport.unanswered == 1)
     await shop.coordinator.stop(grace_ms=0)
 
 
@@ -191,7 +211,7 @@ async def test_sweeper_searches_recent_timers_during_a_slow_recovery_scan() -> N
         assert await cursors.get() == 0
         while await cursors.get() != 0:
             pass
-        assert await cursors.get() == shop.now_us
+        assert shop.now_us - 6 * SECOND < await cursors.get() <= shop.now_us
     await shop.coordinator.stop(grace_ms=0)
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from msgspec.structs import replace
 from trypact_coordinator.core.events import Answer, Ok, Pending
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, Operation, Spec
@@ -10,7 +11,7 @@ from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.transactions.group_commit import LAZY_DELAY
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
-from tests.coordinator.sim.one_coordinator import PAY, run
+from tests.coordinator.sim.one_coordinator import PAY, SETTINGS, run
 
 
 async def place(coordinator: Coordinator, xid: str) -> None:
@@ -54,3 +55,21 @@ def test_withdrawal_does_not_wait_for_the_delay_of_a_polls_record():
         assert tx.decision is Decision.CANCEL
 
     run(scenario, answer)
+
+
+def test_records_of_polls_do_not_keep_memory_full():
+    async def answer(call: Call) -> Answer:
+        return Pending()
+
+    async def scenario(coordinator: Coordinator) -> None:
+        for number in range(60):
+            await place(coordinator, str(number))
+
+        full_ms = 0
+        for _ in range(1_400):
+            await asyncio.sleep(0.005)
+            full_ms += 5 * (len(coordinator) == 10)
+
+        assert 0 < full_ms <= 100
+
+    run(scenario, answer, replace(SETTINGS, max_active_transactions=10))

@@ -24,7 +24,10 @@ from trypact_coordinator.runtime.transactions.driver import Driver
 # backup holds back vacuum, because it then also reads the transactions that were closed since.
 _RECOVERY_SCAN_SHARE = 0.02
 _RECOVERY_SCAN_PAUSE_S_MAX = 600
-# The search for due timers begins this long before the last one, for records that were in flight.
+# A timer stays in the journal until its call is answered, so most searches for timers begin where
+# the last one ended. One of this many is a recheck, which also reads the timers that have stayed.
+_SEARCHES_PER_RECHECK = 8
+# A recheck begins at least this long before the last one, for records that were in flight.
 _DUE_OVERLAP_US = 2 * SECOND
 
 
@@ -61,7 +64,9 @@ class Sweeper:
         # Set when shards were taken over.
         self.wake = asyncio.Event()
         # No earlier timer is due. The index keeps the entries of expired timers until a vacuum.
-        self._due_since = 0
+        self._recheck_since = 0
+        self._searches_until_recheck = 0
+        self._searched_until = 0
         # Set when all transactions of the first shards are resumed.
         self.recovered = asyncio.Event()
         # Why the last search for transactions to resume failed; "" if it succeeded.
@@ -79,9 +84,9 @@ class Sweeper:
             while self._unrecovered:
                 await self._resume_in_flight(self._unrecovered[0], self._wait_between_pages)
                 del self._unrecovered[0]
-                self._due_since = 0
+                self._recheck_since = self._searches_until_recheck = 0
             self.recovered.set()
-            self._due_since = await self._resume_due(self._due_since, self._wait_between_pages)
+            await self._search_timers()
         except JournalUnavailable as error:
             self.read_error = str(error)
             raise
@@ -105,6 +110,16 @@ class Sweeper:
         interval_s = self._settings.recovery_scan_interval_ms / 1000
         await asyncio.sleep(min(pause_s, _RECOVERY_SCAN_PAUSE_S_MAX) - interval_s)
 
+    async def _search_timers(self) -> None:
+        now, pause = self._clock.now(), self._wait_between_pages
+        if self._searches_until_recheck:
+            await self._resume_due(self._searched_until, pause)
+        else:
+            self._recheck_since = await self._resume_due(self._recheck_since, pause)
+            self._searches_until_recheck = _SEARCHES_PER_RECHECK
+        self._searches_until_recheck -= 1
+        self._searched_until = now
+
     async def _resume_in_flight(self, shard: int, pause: Step) -> None:
         """Resume the transactions of a shard with calls in flight."""
         after = ""
@@ -118,7 +133,7 @@ class Sweeper:
             await pause()
 
     async def _resume_due(self, since: int, pause: Step) -> int:
-        """Resume transactions whose timer is due; return where the next search must begin."""
+        """Resume transactions whose timer is due; return where a recheck of them must begin."""
         now = self._clock.now()
         after, earliest = (since, ""), now - _DUE_OVERLAP_US
         while True:
