@@ -52,6 +52,7 @@ def test_example_checkout_passes_its_tests(
         assert sql("SELECT cents FROM orders") == [(1000,)] * 2
 
 
+@pytest.mark.soak
 @pytest.mark.go
 @pytest.mark.processes
 @pytest.mark.timeout(TOOL_SECONDS_MAX)

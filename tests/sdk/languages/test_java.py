@@ -128,6 +128,7 @@ def test_java_library_passes_its_own_tests_with_spring_boot_3(
     check_library_tests(project, [*goals, *options], server, request)
 
 
+@pytest.mark.soak
 @pytest.mark.maven
 @pytest.mark.processes
 @pytest.mark.timeout(TOOL_SECONDS_MAX)

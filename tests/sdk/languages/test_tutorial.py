@@ -18,6 +18,7 @@ _, *THREE_LANGUAGES = sections("examples/README.md")["One transaction in three l
 _, *SPRING = sections("examples/README.md")["Shop in Spring"]
 
 
+@pytest.mark.soak
 @pytest.mark.go
 @pytest.mark.mariadb  # for the client `mysql`
 @pytest.mark.maven
