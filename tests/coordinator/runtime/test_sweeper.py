@@ -48,15 +48,17 @@ def observe_sweeps(shop: ScriptedCoordinator) -> asyncio.Queue[list[str]]:
     return pages
 
 
-async def test_only_every_eighth_search_reads_an_order_whose_poll_awaits_its_answer() -> None:
+async def test_only_a_recheck_reads_an_order_again_while_its_poll_awaits_the_answer() -> None:
     shop = await pending_order()
     pages = observe_sweeps(shop)
-    shop.now_us += 6 * SECOND
-    async with asyncio.timeout(SECONDS_MAX):
-        first, *later = [await pages.get() for _ in range(17)]
 
-    assert first == ["x"]
-    assert later.count(["x"]) == 2
+    async def reads_after(seconds: int) -> int:
+        shop.now_us += seconds * SECOND
+        return [await pages.get() for _ in range(pages.qsize() + 5)].count(["x"])
+
+    async with asyncio.timeout(SECONDS_MAX):
+        assert [await reads_after(seconds) for seconds in (6, 1, 1)] == [1, 0, 1]
+
     assert shop.transport.unanswered == 1
     await shop.coordinator.stop(grace_ms=0)
 
@@ -70,7 +72,7 @@ async def test_sweeper_reads_a_timer_again_after_a_rejected_record() -> None:
         shop.journal.refuse_next = True
         await shop.answer(Ok())
         await memory_is_empty(shop)
-        pages = observe_sweeps(shop)
+        shop.now_us += 2 * SECOND
         while await pages.get() != ["x"]:
             pass
     await shop.answer(Ok(), calls=2)
@@ -89,6 +91,7 @@ async def test_sweeper_finds_a_timer_that_appears_after_its_search() -> None:
     async with asyncio.timeout(SECONDS_MAX):
         assert await pages.get() == []
         shop.journal.store.transactions["x"] = lost
+        shop.now_us += 2 * SECOND
         while await pages.get() != ["x"]:
             pass
 

@@ -25,8 +25,8 @@ from trypact_coordinator.runtime.transactions.driver import Driver
 _RECOVERY_SCAN_SHARE = 0.02
 _RECOVERY_SCAN_PAUSE_S_MAX = 600
 # A timer stays in the journal until its call is answered, so most searches for timers begin where
-# the last one ended. One of this many is a recheck, which also reads the timers that have stayed.
-_SEARCHES_PER_RECHECK = 8
+# the last one ended. At this interval, a recheck also reads the timers that have stayed.
+_RECHECK_INTERVAL_US = 2 * SECOND
 # A recheck begins at least this long before the last one, for records that were in flight.
 _DUE_OVERLAP_US = 2 * SECOND
 
@@ -65,7 +65,7 @@ class Sweeper:
         self.wake = asyncio.Event()
         # No earlier timer is due. The index keeps the entries of expired timers until a vacuum.
         self._recheck_since = 0
-        self._searches_until_recheck = 0
+        self._recheck_at = 0
         self._searched_until = 0
         # Set when all transactions of the first shards are resumed.
         self.recovered = asyncio.Event()
@@ -84,7 +84,7 @@ class Sweeper:
             while self._unrecovered:
                 await self._resume_in_flight(self._unrecovered[0], self._wait_between_pages)
                 del self._unrecovered[0]
-                self._recheck_since = self._searches_until_recheck = 0
+                self._recheck_since = self._recheck_at = 0
             self.recovered.set()
             await self._search_timers()
         except JournalUnavailable as error:
@@ -112,12 +112,11 @@ class Sweeper:
 
     async def _search_timers(self) -> None:
         now, pause = self._clock.now(), self._wait_between_pages
-        if self._searches_until_recheck:
+        if now < self._recheck_at:
             await self._resume_due(self._searched_until, pause)
         else:
             self._recheck_since = await self._resume_due(self._recheck_since, pause)
-            self._searches_until_recheck = _SEARCHES_PER_RECHECK
-        self._searches_until_recheck -= 1
+            self._recheck_at = now + _RECHECK_INTERVAL_US
         self._searched_until = now
 
     async def _resume_in_flight(self, shard: int, pause: Step) -> None:
