@@ -44,6 +44,13 @@ class LostCommitsOracle(Oracle):
         if tx.xid not in self.suspended:
             super()._check_budgets(tx)
 
+    def on_shared_results(self, key: Key, results: object) -> None:
+        # A forgotten transaction may have cancelled a step before it had its result again. The
+        # fence no longer returns that result, so a later step's Cancel gets none.
+        tx = self.durable(key[0]) if key[0] in self.forgotten else None
+        if results or tx is None or tx.decision is not Decision.CANCEL:
+            super().on_shared_results(key, results)
+
     def on_effect(self, site: str, key: Key, operation: Operation) -> None:
         if key[0] not in self.lost:
             super().on_effect(site, key, operation)
