@@ -227,8 +227,20 @@ async def test_settings_file_registers_once_and_rotates_a_changed_secret(
                 "settings file"
             ]
     assert sorted(listed["actions"], key=lambda action: action["verb"]) == [
-        {"verb": "tell", "kinds": ["MESSAGE"], "topics": ["order.paid"], "call_timeout_ms": 0},
-        {"verb": "use", "kinds": ["TCC", "SAGA"], "topics": [], "call_timeout_ms": 20000},
+        {
+            "verb": "tell",
+            "kinds": ["MESSAGE"],
+            "topics": ["order.paid"],
+            "call_timeout_ms": 0,
+            "rate_limit": None,
+        },
+        {
+            "verb": "use",
+            "kinds": ["TCC", "SAGA"],
+            "topics": [],
+            "call_timeout_ms": 20000,
+            "rate_limit": None,
+        },
     ]
 
     changed = f'secret-file = "{deployment.secret_file(secret_of("second"))}"'

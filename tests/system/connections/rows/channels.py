@@ -251,7 +251,7 @@ async def http_participant(scene: Scene) -> Work:
     own = await scene.coordinator(participants_ca=str(scene.client_files / "ca.pem"), insecure=True)
     address = await scene.serve(f":{service.port}", f":{foreign.port}")
     url = f"http{'s' * scene.has_tls}://{address}/trypact"
-    instance = replace(http_instance("limits", url, ["use:tcc"], (), ()), call_keys=(SECRET,))
+    instance = replace(http_instance("limits", url, ["use:tcc"], (), (), ()), call_keys=(SECRET,))
     await own.coordinator.registry.register_url(instance)
     scene.concurrency = 4
     client = await scene.stack.enter_async_context(trypact.Client(own.address))
