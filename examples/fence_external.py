@@ -15,13 +15,13 @@ from dataclasses import dataclass
 
 import trypact
 from trypact import Call, tcc
-from trypact.fence import Effect, ExternalFence, SqlAlchemyFence, sqlite_engine
+from trypact.fence import Effect, SqlAlchemyFence, sqlite_engine
 
 COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
 
 # Only the intents are in a database.
 intents = SqlAlchemyFence(sqlite_engine("fence_external.db"))
-cards = trypact.Participant("cards", fence=ExternalFence(intents))
+cards = trypact.Participant("cards", fence=intents)
 
 
 class Api:
@@ -55,7 +55,7 @@ class Charge:
     cents: int
 
 
-@cards.tcc("charge")
+@cards.external().tcc("charge")
 class Card:
     def try_(self, call: Call[Charge], effect: Effect) -> str:
         if call.request.cents <= 0:

@@ -11,17 +11,19 @@ from trypact._call import Call, Pending, PendingType, Reserved
 from trypact._client.branches import parse_enum
 from trypact._enums import Kind, Operation
 from trypact._optional_imports import requires_extra
+from trypact._participant.decorators import ActionOptions
 from trypact._participant.handlers.signatures import is_async_def
-from trypact._participant.participant import ActionOptions, Participant
+from trypact._participant.participant import Participant
 from trypact.errors import HandlerAnswer
 
 
 class StandIn[RequestT = Any]:
-    """Serves an action of another service in an `Environment`, and records its calls.
+    """Serves an action in an `Environment`, and records its calls.
 
     It is an external step, so `answer` runs again at each poll and wake while it is pending. Pass
-    it to the environment among the participants. It replaces a participant of the same name that
-    your application serves.
+    it to the environment among the participants. If its participant is among them too, it
+    replaces only that action, such as your own payment step. Otherwise it replaces the whole
+    participant of that name, if your application serves one.
 
     Args:
         action: an Action, or a name such as "account.pay". Without a kind, it serves all kinds.
@@ -64,7 +66,7 @@ class StandIn[RequestT = Any]:
 
     @property
     def participant(self) -> str:
-        """The name of the participant that it replaces."""
+        """The name of its action's participant."""
         return self._action.participant
 
     @property
@@ -85,15 +87,16 @@ class StandIn[RequestT = Any]:
 
     def add_to(self, participant: Participant[Any]) -> None:
         """Register the handlers of the action's kinds."""
+        steps = participant.external()
         verb, options = self._action.verb, self._options
         for kind in self._kinds:
             if kind is Kind.MESSAGE and self._topics:
                 topics: Any = self._topics
-                participant.subscribe(*topics, verb=verb, handler=self._answer_call, **options)
+                steps.subscribe(*topics, verb=verb, handler=self._answer_call, **options)
             else:
                 has_try = kind in (Kind.TCC, Kind.SAGA)
                 handler = _Operations(self._answer_call) if has_try else self._answer_call
-                getattr(participant, kind)(verb, handler=handler, **options)
+                getattr(steps, kind)(verb, handler=handler, **options)
 
     def _answer_call(self, call: Any, effect: Any) -> object:
         result = None
@@ -123,7 +126,7 @@ def kinds_of(stand_ins: Iterable[StandIn[Any]]) -> dict[str, list[Kind]]:
 def participants_of(stand_ins: Iterable[StandIn[Any]]) -> Iterator[list[Participant[Any]]]:
     """Provide a participant for each name of the stand-ins, with its fence in a temporary file."""
     with requires_extra("StandIn", "sqlalchemy"):
-        from trypact.fence import ExternalFence, SqlAlchemyFence, sqlite_engine
+        from trypact.fence import SqlAlchemyFence, sqlite_engine
 
     participants: dict[str, Participant[Any]] = {}
     with TemporaryDirectory(prefix="trypact-") as folder, ExitStack() as engines:
@@ -133,6 +136,6 @@ def participants_of(stand_ins: Iterable[StandIn[Any]]) -> Iterator[list[Particip
                 engines.callback(engine.dispose)
                 rows = SqlAlchemyFence(engine)
                 rows.create_tables()
-                participants[name] = Participant(name, fence=ExternalFence(rows))
+                participants[name] = Participant(name, fence=rows)
             each.add_to(participants[name])
         yield list(participants.values())

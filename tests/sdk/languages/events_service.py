@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 import trypact
 from sqlalchemy import Connection, create_engine, text
 from trypact.errors import InvalidRequest, XidConflict
-from trypact.fence import Effect, ExternalFence, SqlAlchemyFence, postgresql_engine
+from trypact.fence import Effect, SqlAlchemyFence, postgresql_engine
 from trypact.outbox import Outbox
 from werkzeug import Request, Response
 from werkzeug.serving import make_server
@@ -29,7 +29,7 @@ engine = (
     else postgresql_engine(url)
 )
 tracking = trypact.Participant("tracking", fence=SqlAlchemyFence(engine))
-export = trypact.Participant("export", fence=ExternalFence(SqlAlchemyFence(engine)))
+export = trypact.Participant("export", fence=SqlAlchemyFence(engine))
 client = trypact.SyncClient(coordinators, request_timeout=2.0)
 
 SET_STATUS = text("UPDATE orders SET status = :status WHERE id = :order")
@@ -67,7 +67,7 @@ class Pay:
     cancel = try_
 
 
-@export.subscribe("order.exported")
+@export.external().subscribe("order.exported")
 def forward(call: trypact.Call[Change], effect: Effect) -> None:
     send_to_broker(effect.key, call.request)
 

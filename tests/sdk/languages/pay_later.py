@@ -129,10 +129,9 @@ class Shop(AsyncExitStack):
 
     async def until_selling(self) -> None:
         async def is_registered() -> bool:
-            expected = 2 if self.language == "python" else 1
             for address in self._grpc.values():
                 listing = await cli.run("participant", "list", "-o", "json", server=address)
-                if sum(bool(each["instances"]) for each in json.loads(listing.out)) != expected:
+                if sum(bool(each["instances"]) for each in json.loads(listing.out)) != 1:
                     return False
             return True
 
@@ -228,11 +227,11 @@ class Shop(AsyncExitStack):
         self, order: Order, timeout_s: int = 1800, retry_for_s: int = 600, until: str = "begun"
     ) -> bool:
         """Send the route's branches with other time limits; return whether the order is open."""
-        pay = "payments.pay" if self.language == "python" else "shop.pay"
+        budget = {"retry_for_ms": retry_for_s * 1000}
         branches = [
             {"action": "shop.hold"},
             {"action": "shop.place", "after": ["hold"]},
-            {"action": pay, "kind": "saga", "after": ["place"], "retry_for_ms": retry_for_s * 1000},
+            {"action": "shop.pay", "kind": "saga", "after": ["place"], **budget},
         ]
         payload = {"payload": order.content | {"cents": CENTS}}
         body = {

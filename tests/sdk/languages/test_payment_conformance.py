@@ -58,9 +58,9 @@ async def test_payment_example_passes_conformance(language: str, postgres_url: s
         shop.append(f"--trypact.participant.port={own_port}")
         shop.append(f"--trypact.participant.signing-secret={SECRET}")
     elif language == "python":
-        code = f"import shop; shop.payments.run('127.0.0.1:{own_port}')"
+        code = f"import shop; shop.shop.run('127.0.0.1:{own_port}')"
         shop = [BIN / "python", "-c", code]
-        target = f"127.0.0.1:{own_port} payments.pay"
+        target = f"127.0.0.1:{own_port} shop.pay"
     else:
         variables["TRYPACT_PARTICIPANT_LISTEN"] = f"127.0.0.1:{own_port}"
     page = read("docs/how-to/test-your-participant.md").text

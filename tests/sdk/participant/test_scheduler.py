@@ -45,6 +45,7 @@ class FakeParticipant:
         self.actions = Actions("inventory")
         self.running = self
         self.workers = 3
+        self.external_workers = 1
         self.batch_size = 4
         self.batch_delay = 0.0
         self.databases = SimpleNamespace(

@@ -122,14 +122,6 @@ async def test_stand_in_counts_a_branch_once_when_its_reply_is_lost(shop):
     assert [shop.holds.of(each) for each in ("try", "confirm", "cancel")] == [[1], [1], []]
 
 
-def test_environment_rejects_a_stand_in_with_the_name_of_a_listed_participant(tmp_path):
-    engine = sqlite_engine(tmp_path / "shop.db")
-
-    with pytest.raises(errors.InvalidRequest, match="unique names, got 'shop' twice"):
-        Environment([Participant("shop", fence=SqlAlchemyFence(engine)), StandIn("shop.hold")])
-    engine.dispose()
-
-
 STATUS = Topic("order.status", request=str)
 
 
