@@ -1,5 +1,6 @@
 // The actions of a Participant: their handlers, and what an instance registers of them.
 
+import { isDeepStrictEqual } from "node:util";
 import { type PENDING, type Pending, Refuse, type Reserved } from "./answers.js";
 import { batchFormOf, type RunAll } from "./batch-handlers.js";
 import type { ArrivedCall, Call, CallRequest, Effect, Operation } from "./call.js";
@@ -8,6 +9,7 @@ import { givesUp, refuseAsNoPivot } from "./local-pivot.js";
 import { Secrets } from "./masking.js";
 import { checkDuration, checkOptions, warnOfSpelling } from "./options.js";
 import { checkParser, type Parser, toFunction } from "./parsers.js";
+import { type RateLimit, type WireRateLimit, wireRateLimit } from "./rate-limit.js";
 import { type Kind, participantOf } from "./transaction.js";
 import type { ActionKind, Topic, TypedAction } from "./typed.js";
 
@@ -28,6 +30,8 @@ export type Action<C, P, O extends Operation> = Record<O, Handler<C, P>> & {
   parse?: Parser<P>;
   /** How long the coordinator waits for each call. Only `start` and `register` send it. */
   callTimeoutMs?: number;
+  /** Spaces the calls, for handlers that call a provider. Only `start` and `register` send it. */
+  rateLimit?: RateLimit;
 };
 
 /** The handler of an action that receives messages or notices, and its options. */
@@ -51,6 +55,8 @@ export interface SagaHandlers<C, P, R> {
   cancel: Handler<C, P>;
   /** How long the coordinator waits for each call. */
   callTimeoutMs?: number;
+  /** The rate at which the coordinators call the action. */
+  rateLimit?: RateLimit;
 }
 
 /** The handlers of a {@link tccAction}, and its options. */
@@ -73,6 +79,8 @@ export interface PivotAction<C, P, R> {
   check?: string;
   /** How long the coordinator waits for each call. */
   callTimeoutMs?: number;
+  /** The rate at which the coordinators call the action. */
+  rateLimit?: RateLimit;
 }
 
 /** Adds actions whose handlers call another system; see `Participant.external`. */
@@ -124,6 +132,7 @@ export interface WireAction {
   kinds: Kind[];
   topics?: string[];
   call_timeout_ms?: number;
+  rate_limit?: WireRateLimit;
 }
 
 /** @internal */
@@ -203,7 +212,7 @@ export class Actions<C> {
     this.#routes.set(`${name} saga cancel`, { handle: refuseAsNoPivot });
   }
 
-  /** Removes the handlers of one kind of an action, and keeps its topics and its call timeout. */
+  /** Removes the handlers of one kind of an action, and keeps its topics and its other options. */
   removeHandlers(name: string, actionKind: ActionKind): void {
     // Calls may need the handlers, and `add` rejects their replacement.
     if (this.#isFrozen) return;
@@ -235,7 +244,7 @@ export class Actions<C> {
     return new Map([...this.#declared].map(([name, verbs]) => [name, [...verbs.values()]]));
   }
 
-  #declare(name: string, kind: Kind, { topics, callTimeoutMs }: AnyAction<C>): void {
+  #declare(name: string, kind: Kind, { topics, callTimeoutMs, rateLimit }: AnyAction<C>): void {
     const participant = participantOf(name);
     const verb = name.slice(participant.length + 1);
     const verbs = this.#declared.getOrInsert(participant, new Map());
@@ -243,6 +252,13 @@ export class Actions<C> {
     declared.call_timeout_ms ??= callTimeoutMs;
     if (callTimeoutMs !== undefined && callTimeoutMs !== declared.call_timeout_ms) {
       throw new TypeError(`trypact: all kinds of ${name} must have the same callTimeoutMs`);
+    }
+    if (rateLimit !== undefined) {
+      const limit = wireRateLimit(name, rateLimit);
+      declared.rate_limit ??= limit;
+      if (!isDeepStrictEqual(limit, declared.rate_limit)) {
+        throw new TypeError(`trypact: all kinds of ${name} must have the same rateLimit`);
+      }
     }
     declared.kinds.push(kind);
     if (topics)
@@ -317,7 +333,7 @@ function parserOf(declared: ActionName, kind: ActionKind, { parse, topics }: Any
 
 function checkAction(name: string, kind: ActionKind, action: AnyAction<any>): void {
   const place = `the action ${name}`;
-  const allowed: string[] = [...OPERATIONS[kind], "parse", "callTimeoutMs"];
+  const allowed: string[] = [...OPERATIONS[kind], "parse", "callTimeoutMs", "rateLimit"];
   if (kind === "message") allowed.push("topics");
   if (kind === "localPivot") allowed.push("check");
   // Handlers may use further methods of their object, and the fields of their class.

@@ -55,6 +55,7 @@ final class Actions {
     final Map<Kind, Map<Operation, Route<?>>> routes = new EnumMap<>(Kind.class);
     final Set<String> topics = new LinkedHashSet<>();
     long callTimeoutMs;
+    RateLimit rateLimit;
   }
 
   private static final String NAME = "[a-z][a-z0-9_]*\\.[a-z_][a-z0-9_]*";
@@ -102,6 +103,16 @@ final class Actions {
     existing(name).callTimeoutMs = timeoutMs;
   }
 
+  void setRateLimit(String name, RateLimit limit) {
+    Action action = existing(name);
+    if (action.rateLimit != null && !action.rateLimit.equals(limit)) {
+      throw new IllegalArgumentException(
+          "%s can have only one rate limit, got %s and %s"
+              .formatted(name, action.rateLimit, limit));
+    }
+    action.rateLimit = limit;
+  }
+
   /** Returns the handler for a call, or null. */
   Route<?> routeOf(CallRequest call) {
     Action action = byName.get(call.text("action"));
@@ -132,6 +143,13 @@ final class Actions {
           participants.computeIfAbsent(parts[0], _ -> Json.MAPPER.createArrayNode()).addObject();
       fields.put("verb", parts[1]).put("call_timeout_ms", action.callTimeoutMs);
       fields.putPOJO("kinds", action.routes.keySet()).putPOJO("topics", action.topics);
+      if (action.rateLimit != null) {
+        fields
+            .putObject("rate_limit")
+            .put("name", action.rateLimit.name())
+            .put("per_second", action.rateLimit.perSecond())
+            .put("requests", action.rateLimit.requests());
+      }
     });
     return participants;
   }
