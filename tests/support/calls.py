@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.util import greenlet_spawn
 from trypact import Participant
-from trypact._call import Answer, IncomingCall
+from trypact._call import Answer, IncomingCall, Ok
 from trypact._drivers.sqlalchemy.asynchronous import in_greenlet
 from trypact.fence import Fence
 from trypact.fence._rules import CallResult, Claim, HandlerResult, Rerun, transition_after_handler
@@ -25,6 +25,11 @@ class BatchCall(NamedTuple):
 
 
 BatchHandler = Callable[[Sequence[BatchCall], Any], Sequence[HandlerResult]]
+
+
+def as_result(returned: Any) -> Any:
+    """Return a handler's result for the fence. The handlers of tests succeed by returning bytes."""
+    return Ok(returned) if isinstance(returned, bytes) else returned
 
 
 def on_worker[ResultT](fence: Fence, function: Callable[..., ResultT], *arguments: Any) -> ResultT:
@@ -53,9 +58,19 @@ def run_batch(
 
     def run(claims: Sequence[Claim], handle: Any) -> Sequence[HandlerResult]:
         new = [given[id(one.call)]._replace(try_result=one.try_result) for one in claims]
-        return handler(new, handle)
+        results = handler(new, handle)
+        return list(map(as_result, results)) if isinstance(results, list) else results
 
     return fence.apply_once([one.call for one in calls], Work(run, is_batch=True, **work))
+
+
+def run_effect(
+    fence: Fence, xid: str, branch_id: str, operation: str, effect: Any, *more: Any, **named: Any
+) -> Answer:
+    """Complete a pending operation with a plain effect."""
+    return fence.run_and_complete(
+        xid, branch_id, operation, lambda handle: as_result(effect(handle)), *more, **named
+    )
 
 
 def answer_one(participant: Participant, call: IncomingCall) -> Answer:
@@ -86,7 +101,8 @@ def _run_call(fence: Fence, call: IncomingCall, handler: Handler, work: Any) -> 
     def run(claims: Sequence[Claim], handle: Any) -> list[HandlerResult]:
         result = handler(handle, claims[0].try_result)
         # A coroutine is returned as it is, for the guard.
-        return result if hasattr(result, "send") or hasattr(result, "__await__") else [result]
+        is_coroutine = hasattr(result, "send") or hasattr(result, "__await__")
+        return result if is_coroutine else [as_result(result)]
 
     return _only(fence.apply_once([call], Work(run, **work)))
 

@@ -12,6 +12,8 @@ is a JSON object as text, or NULL if the row has none of them:
     connection_id        the MySQL connection in which the routines run that handler
     counter_checksum     of the keys and amounts that a counter's Try has changed
     counter_declaration  the declaration with which it has changed them
+    expires_at           the end of a reservation, in microseconds since 1970-01-01T00:00Z
+    coordinator_clock    that instant is one of the coordinator's clock
     skipped_from         the status before an operator's skip
     generated            the values that decoding the payload has generated, as a JSON text
     key_prefix           precedes the idempotency keys of an external step
@@ -24,7 +26,7 @@ them, it refuses the row. So a later release can add details while this release 
 import json
 from typing import Any, NamedTuple
 
-from trypact._call import CounterRecord, Refused
+from trypact._call import CounterRecord, Expiry, Refused
 from trypact.errors import ParticipantError
 from trypact.fence._rules import FINISHED, PENDING_STATUS, Key, Row, Status
 
@@ -35,7 +37,7 @@ _TEXTS = ("skipped_from", "generated", "key_prefix")
 _KNOWN = frozenset(
     {
         *("failed", "declined", "no_cancel", "repeated", "run_number", "running", "connection_id"),
-        *("counter_checksum", "counter_declaration", *_TEXTS),
+        *("counter_checksum", "counter_declaration", "expires_at", "coordinator_clock", *_TEXTS),
     }
 )
 # The fields after `result` in the two rows of a usual call, which need no encoding.
@@ -94,6 +96,7 @@ def encode_row(row: Row) -> RowColumns:
 def _encode_details(row: Row, refusal: Refused | None) -> str | None:
     """Join the members as text, so that a counter's Try need not parse its declaration."""
     flags = {
+        "coordinator_clock": row.expiry and row.expiry.is_coordinator_time,
         "declined": row.declined,
         "failed": refusal and refusal.failed,
         "no_cancel": row.no_cancel,
@@ -103,6 +106,8 @@ def _encode_details(row: Row, refusal: Refused | None) -> str | None:
     members = [f'"{name}":true' for name, is_set in flags.items() if is_set]
     if row.run_number > 1:
         members.append(f'"run_number":{row.run_number}')
+    if row.expiry:
+        members.append(f'"expires_at":{row.expiry.at_us}')
     if row.effect:
         members.append(f'"counter_checksum":"{row.effect.checksum}"')
         members.append(f'"counter_declaration":{row.effect.declaration}')
@@ -142,6 +147,7 @@ def decode_row(
         is_repeated=is_try_pending and found.get("repeated", False),
         run_number=found.get("run_number", 1) if is_open else 1,
         effect=_counter_record(found) if state is Status.TRIED else None,
+        expiry=_expiry(found) if state is Status.TRIED else None,
         skipped_from=found.get("skipped_from", ""),
         is_running=found.get("running", False) and state in PENDING_STATUS.values(),
         generated=found.get("generated", "") if is_open else "",
@@ -154,6 +160,12 @@ def _counter_record(found: dict[str, Any]) -> CounterRecord | None:
     if "counter_checksum" not in found:
         return None
     return CounterRecord(found["counter_checksum"], _to_json(found["counter_declaration"]))
+
+
+def _expiry(found: dict[str, Any]) -> Expiry | None:
+    if "expires_at" not in found:
+        return None
+    return Expiry(found["expires_at"], found.get("coordinator_clock", False))
 
 
 def _unknown_details(found: dict[str, Any]) -> str:

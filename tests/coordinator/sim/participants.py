@@ -99,7 +99,7 @@ class Site:
         except trypact.errors.NotPending, trypact.errors.CompletionTooEarly:
             return None
         result = None if _plan_of(call)[1] == "declined" else self._reserve(key, call)
-        answer = sdk.Ok(result) if isinstance(result, bytes) else sdk.Refused("no")
+        answer = result if isinstance(result, sdk.Ok) else sdk.Refused("no")
         if isinstance(answer, sdk.Ok) or call.no_cancel:
             self.in_review.discard(key)
         else:
@@ -166,7 +166,7 @@ class Site:
         self.in_review.discard(key)
         # The Cancel of a PENDING Try has no items to release.
         if call.operation is Operation.CANCEL and key not in self.taken:
-            return b""
+            return sdk.Ok()
         self.oracle.on_effect(self.name, key, call.operation)
         amount, account = self.taken.get(key, 0), self.account
         if call.branch.kind is Kind.TCC:
@@ -177,7 +177,7 @@ class Site:
             account.consumed += amount
         else:
             account.available += amount
-        return b""
+        return sdk.Ok()
 
     def _try(self, key: Key, call: Call) -> HandlerResult:
         amount, outcome = _plan_of(call)
@@ -202,12 +202,12 @@ class Site:
             self.account.consumed += amount
         # A new number would make the transaction stuck, and its effects would not be checked.
         if call.is_replay and key in self.oracle.first_results:
-            return self.oracle.first_results[key]
+            return sdk.Ok(self.oracle.first_results[key])
         if held_us := amount * BRIEF_US if outcome == "brief" else 0:
             self.oracle.note(f"{self.name}: holds {key[0]}/{key[1]} for {held_us / 1e6:g} s")
             self.oracle.reservation_ends_at[key] = self.oracle.store.now_us() + held_us
         result = self.oracle.first_results[key] = f"{self.name}-{len(self.taken)}".encode()
-        return result
+        return sdk.Ok(result)
 
 
 def skip_row(fence: dict[Key, Row], skip: Skip) -> SkippedRow:

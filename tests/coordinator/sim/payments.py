@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from trypact import _call as sdk
 from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CallerError, CoordinatorError
 from trypact_coordinator.core.events import Answer, ExtendCommand, Pending, WakeCommand
@@ -119,7 +120,7 @@ class PaymentSite(Site):
     def _reserve(self, key: Key, call: Call) -> HandlerResult:
         result = super()._reserve(key, call)
         held_ms = call.branch.payload.decode().partition(":")[2]
-        if call.branch_id == STOCK and held_ms.isdigit() and isinstance(result, bytes):
+        if call.branch_id == STOCK and held_ms.isdigit() and isinstance(result, sdk.Ok):
             ends_at = self.oracle.store.now_us() + int(held_ms) * MILLISECOND
             self.oracle.reservation_ends_at[key] = ends_at
         return result

@@ -14,7 +14,7 @@ from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message
 
 from tests.sdk.fence.stock import ASYNC, BATCHING, ENGINES, LOCKING, Shop, neighbour, run_all
-from tests.support.calls import BatchCall
+from tests.support.calls import BatchCall, run_effect
 from tests.support.inbox import Delivery
 from tests.support.mongodb_stock import finish
 
@@ -55,7 +55,7 @@ class Runner:
             return handler(handle) or b""
 
         if self.component == "completer":
-            return self.shop.fence.run_and_complete("x", "b", Operation.TRY, selling)
+            return run_effect(self.shop.fence, "x", "b", Operation.TRY, selling)
         if self.component == "batch":
             return self.run_in_batch(selling)
         if self.component != "inbox":

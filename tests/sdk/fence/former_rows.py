@@ -7,6 +7,10 @@ VALUES = r'{"id":"ü\"\\ \ud83d","n":1.50,"at":":after 100%"}'
 WITH_VALUES = {"generated": VALUES}
 RECORD = '["free purse",{"z":":id","a":":n"},"free","held",null,":n",null]'
 COUNTER = {"counter_checksum": "3fc6367f", "counter_declaration": json.loads(RECORD)}
+EXPIRY = 1_800_000_000_000_001
+HEADER, COORDINATOR_HEADER = (
+    b"\xff\x00trypact-expires" + (flag + EXPIRY).to_bytes(8) for flag in (0, 2**63)
+)
 # The status, result and reason of 0.9.0, and then the converted result, reason and details.
 CASES = [
     ("TRIED", b"null", "", b"null", "", None),
@@ -39,6 +43,13 @@ CASES = [
     ("TRIED", b"", f"effect: 3fc6367f {RECORD}\x1f{VALUES}", b"", "", COUNTER | WITH_VALUES),
     ("TRIED", b"", "skipped: TRY_PENDING", b"", "", {"skipped_from": "TRY_PENDING"}),
     ("CANCELLED", b"7", "skipped: MISSING", b"7", "", {"skipped_from": "MISSING"}),
+    ("TRIED", HEADER, "", b"", "", {"expires_at": EXPIRY}),
+    (
+        *("TRIED", COORDINATOR_HEADER + b"\xff7", f"\x1f{VALUES}"),
+        *(b"\xff7", "", {"expires_at": EXPIRY, "coordinator_clock": True, **WITH_VALUES}),
+    ),
+    ("CANCEL_PENDING", HEADER + b"7", "", b"7", "", None),
+    ("CONFIRMED", COORDINATOR_HEADER + b"7", f"\x1f{VALUES}", b"7", "", None),
     # An earlier status has left these reasons behind.
     ("TRIED", b"", "no cancel", b"", "", None),
     ("CONFIRMED", b"7", f"effect: 3fc6367f {RECORD}\x1f{VALUES}", b"7", "", None),

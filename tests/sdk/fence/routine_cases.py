@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, create_engine, make_url
 from trypact._call import PENDING as RETURNS_PENDING
-from trypact._call import Answer, IncomingCall, Ok, Pending, Refused, decode_result, encode_result
+from trypact._call import Answer, Expiry, IncomingCall, Ok, Pending, Refused
 from trypact._enums import Kind
 from trypact.errors import (
     Refuse,
@@ -76,7 +76,7 @@ def fence(url: str) -> Iterator[SqlAlchemyFence]:
 HANDLERS: dict[str, tuple[Any, tuple[Any, ...]]] = {
     "nothing": (b"", ("ok", None)),
     "result": (b'{"b": 1.50,"a":2}', ("ok", '{"b": 1.50,"a":2}')),
-    "expiry": (encode_result(b"[7]", FUTURE_US), ("ok_until", "[7]", instant(FUTURE_US))),
+    "expiry": (Ok(b"[7]", Expiry(FUTURE_US)), ("ok_until", "[7]", instant(FUTURE_US))),
     "pending": (RETURNS_PENDING, ("pending",)),
     "page": (Pending(b'{"id": "\xc3\xbc"}'), ("pending_with", '{"id": "ü"}')),
     "refusal": (Refuse('no "stock"'), ("refuse", 'no "stock"')),
@@ -111,8 +111,8 @@ STATES = [
     ),
     *((status, b"", "", {"run_number": 2}) for status in ("CANCEL_PENDING", "DELIVER_PENDING")),
     *((status, b'{"n": 1}', "") for status in ("TRIED", "CONFIRMED", "CANCELLED", "DELIVERED")),
-    ("TRIED", encode_result(b"1", FUTURE_US, is_coordinator_time=True), ""),
-    ("TRIED", encode_result(b"", FUTURE_US), ""),
+    ("TRIED", b"1", "", {"expires_at": FUTURE_US, "coordinator_clock": True}),
+    *((status, b"", "", {"expires_at": FUTURE_US}) for status in ("TRIED", "CONFIRMED")),
     ("REFUSED", b"", "ü😀\n\\", {"failed": True}),
     *SKIPPED_STATES,
 ]
@@ -155,7 +155,8 @@ def rows_of(session: Session, xid: str) -> list[tuple[Any, ...]]:
     for *columns, text in session.rows(xid):
         assert text != "{}"
         details = json.loads(text or "{}")
-        for name in ("run_number", "generated") if columns[3] in FINAL else ():
+        left = ("run_number", "generated", "expires_at", "coordinator_clock")
+        for name in left if columns[3] in FINAL else ():
             details.pop(name, None)
         rows.append((*columns, details))
     return rows
@@ -163,8 +164,8 @@ def rows_of(session: Session, xid: str) -> list[tuple[Any, ...]]:
 
 def as_json(answer: Answer) -> dict[str, Any]:
     if isinstance(answer, Ok):
-        result, expires_at_us, _ = decode_result(answer.result)
-        expiry = {"expires_at": instant(expires_at_us)} if expires_at_us else {}
+        result, until = answer
+        expiry = {"expires_at": instant(until.at_us)} if until else {}
         return {"ok": json.loads(result or b"null"), **expiry}
     if isinstance(answer, Refused):
         return {"refused": answer.reason, **({"failed": True} if answer.failed else {})}
@@ -176,7 +177,7 @@ def through_python(fence: SqlAlchemyFence, call: IncomingCall, outcome: Any) -> 
     received = []
 
     def handler(connection: object, try_result: bytes) -> Any:
-        received.append(decode_result(try_result).result.decode() or "null")
+        received.append(try_result.decode() or "null")
         if isinstance(outcome, Refuse):
             raise outcome
         return outcome

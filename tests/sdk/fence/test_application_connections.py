@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only, greenlet_spawn
 from trypact import fence as fences
 from trypact import new_xid
-from trypact._call import IncomingCall
+from trypact._call import IncomingCall, Ok
 from trypact._drivers.sqlalchemy.fence_pool import connect_in_fence_pool
 from trypact._enums import Kind, Operation
 from trypact.errors import Refuse
@@ -94,7 +94,7 @@ def check_fence(create: Callable[[], Any], state: Callable[[], object]) -> None:
     for ending in ENDINGS:
         call = IncomingCall(new_xid(), "b", "bank.pay", Kind.TCC, Operation.TRY, timeout_ms=5_000)
         with suppress(ZeroDivisionError, asyncio.CancelledError):
-            fence.apply_once([call], Work(lambda *_, ending=ending: [end_with(ending)]))
+            fence.apply_once([call], Work(lambda *_, ending=ending: [Ok(end_with(ending))]))
         assert state() == before, ending
 
 

@@ -18,6 +18,7 @@ from trypact.errors import FenceUnavailable, Refuse
 
 from tests.sdk.fence.old_rows import pending
 from tests.sdk.fence.stock import LOCKING, Shop, open_store
+from tests.support.calls import run_effect
 from tests.support.databases import execute, savepoint
 from tests.support.language_services import connect
 from tests.support.lock_conflicts import deadlock, locked_row
@@ -128,7 +129,7 @@ def completer(service: Service, shop: Shop) -> None:
     shop.run("try", pending, no_cancel=True)
     with deadlock(service.url, "b") as statement:
         effect = service.handler(statement, nested=True)
-        assert shop.fence.run_and_complete("x", "b", "try", effect) == Ok(b"reserved")
+        assert run_effect(shop.fence, "x", "b", "try", effect) == Ok(b"reserved")
     assert shop.stock == (8, 2, 0)
 
 

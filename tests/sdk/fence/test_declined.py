@@ -14,6 +14,7 @@ from trypact.fence import EffectState, ExternalFence
 from trypact.testing import Environment, assert_atomic
 
 from tests.sdk.fence.stock import open_store
+from tests.support.calls import run_effect
 from tests.support.databases import StockStore
 
 UNCHANGED = (10, 0, 0)
@@ -66,7 +67,7 @@ async def test_declined_try_is_undone_once(
         if fault == "none":
             await shop.completer(env).run("x", "b", "try", decline)
         else:
-            store.fence.run_and_complete("x", "b", "try", decline)
+            run_effect(store.fence, "x", "b", "try", decline)
         if "crash" in fault:
             env.crash()
             await env.restart()

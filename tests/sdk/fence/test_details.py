@@ -16,6 +16,7 @@ from tests.sdk.fence.inventory import on as on_inventory
 from tests.sdk.fence.old_rows import on, pending
 from tests.sdk.fence.routine_cases import LATER, store
 from tests.sdk.fence.stored_rows import stored_rows
+from tests.support.calls import run_effect
 from tests.support.routines import OK, DatabaseError, body, skip_body
 
 # Fixtures.
@@ -97,7 +98,7 @@ def test_fence_refuses_a_row_that_requires_an_unknown_detail(shop):
     for use in (
         *(lambda operation=each: shop.run(operation) for each in ("try", "confirm", "cancel")),
         lambda: shop.fence.skip(CONFIRM),
-        lambda: shop.fence.run_and_complete("x", "b", "confirm", lambda handle: b""),
+        lambda: run_effect(shop.fence, "x", "b", "confirm", lambda handle: b""),
     ):
         with pytest.raises(ParticipantError, match="requires the details hold; upgrade"):
             use()

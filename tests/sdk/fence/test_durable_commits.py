@@ -14,6 +14,7 @@ from trypact.outbox import Outbox
 
 from tests.sdk.fence.inventory import call, on
 from tests.sdk.fence.stock import LOCKING, MYSQL_FAMILY, in_all_modes, refused_by
+from tests.support.calls import run_effect
 from tests.support.inbox import Delivery, ship
 from tests.support.outbox import OutboxDatabase
 from tests.support.routines import OK, Session, body, skip_body
@@ -70,7 +71,7 @@ def test_fence_commits_durably(shop, session):
     shop.run("cancel", xid="without a Try")
     assert refused_by(shop.run("try", refuse, xid="refused")) == "NO"
     shop.run("try", lambda handle: PENDING, xid="pending")
-    shop.fence.run_and_complete("pending", "b", "try", shop.move_try)
+    run_effect(shop.fence, "pending", "b", "try", shop.move_try)
 
     assert settings_at_commit(session) == {"on"}
 

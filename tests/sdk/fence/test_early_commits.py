@@ -31,7 +31,7 @@ from tests.sdk.fence.stock import (
     neighbour,
     run_all,
 )
-from tests.support.calls import BatchCall, run_call
+from tests.support.calls import BatchCall, run_call, run_effect
 from tests.support.databases import execute
 
 MARKING = tuple(name for name in LOCKING if name not in POSTGRES)
@@ -204,7 +204,7 @@ def test_marked_row_rejects_calls_and_completions_until_its_skip(
     with pytest.raises(ParticipantError, match=ADVICE):
         shop.store.complete(lambda handle: None, operation)
     with pytest.raises(ParticipantError, match=ADVICE):
-        shop.fence.run_and_complete("x", "b", operation, lambda handle: b"")
+        run_effect(shop.fence, "x", "b", operation, lambda handle: b"")
 
     # The coordinator skips the Cancel of a Try that has failed.
     skipped = CALL._replace(operation=Operation("cancel" if operation == "try" else operation))

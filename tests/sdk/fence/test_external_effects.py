@@ -23,7 +23,7 @@ from trypact.fence import (
 )
 
 from tests.sdk.fence.stock import open_store
-from tests.support.calls import run_call, run_call_async
+from tests.support.calls import run_call, run_call_async, run_effect
 from tests.support.databases import Clock, RedisStock, StockStore
 from tests.support.servers.redis import RedisServer
 
@@ -339,9 +339,7 @@ def test_external_fence_late_try_does_not_complete_running_cancel(bank: RemoteAp
 def test_external_fence_completes_pending_try(bank: RemoteApi) -> None:
     bank.run("try", lambda effect: PENDING)
 
-    assert bank.fence.run_and_complete("x", "b", TRY, lambda handle: b"payment 7") == Ok(
-        b"payment 7"
-    )
+    assert run_effect(bank.fence, "x", "b", TRY, lambda handle: b"payment 7") == Ok(b"payment 7")
     assert bank.run("try") == Ok(b"payment 7")
     assert bank.states == [(TRY, EffectState.NOTHING)]
 

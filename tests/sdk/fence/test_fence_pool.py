@@ -63,7 +63,7 @@ def in_handler(fence: Any, function: Callable[[Any], object] = driver_of) -> Any
 
     def handler(_: object, connection: object) -> list[Any]:
         results.append(function(connection))
-        return [b""]
+        return [Ok()]
 
     call = IncomingCall(new_xid(), "pay", "bank.pay", Kind.TCC, Operation.TRY)
     assert fence.apply_once([call], Work(handler)) == [Ok()]

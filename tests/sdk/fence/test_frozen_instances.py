@@ -27,7 +27,7 @@ from trypact.outbox import Message
 
 from tests.sdk.fence.inventory import Inventory, call
 from tests.sdk.fence.stock import Shop, open_store
-from tests.support.calls import run_call
+from tests.support.calls import run_call, run_effect
 from tests.support.databases import SqlAlchemyStock, execute, update
 from tests.support.waiting import SECONDS_MAX, wait_until
 
@@ -73,7 +73,7 @@ def test_frozen_handler_loses_its_locks_at_the_deadline(
 
     def run() -> object:
         if work == "completer":
-            return shop.fence.run_and_complete("x", "b", "try", freeze)
+            return run_effect(shop.fence, "x", "b", "try", freeze)
         return shop.run(work, freeze)
 
     with pytest.raises(FenceUnavailable, match="call_timeout"):
@@ -186,7 +186,7 @@ def test_completer_and_consumer_limit_their_waits_for_locks(shop: Shop) -> None:
         return b""
 
     shop.run("try", lambda handle: PENDING)
-    shop.fence.run_and_complete("x", "b", "try", handler)
+    run_effect(shop.fence, "x", "b", "try", handler)
     delivery = Delivery(Message("order.paid"), redelivered=False, on_ack=None)
     asyncio.run(Consumer(shop.engine, inbox, handler, call_timeout=40).handle(delivery))
 

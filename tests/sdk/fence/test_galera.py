@@ -22,7 +22,7 @@ from trypact.fence._inspection import InspectQuery
 from trypact_coordinator.ports import FenceQuery
 
 from tests.sdk.fence.stock import Shop, neighbour, open_store
-from tests.support.calls import BatchCall
+from tests.support.calls import BatchCall, run_effect
 from tests.support.databases import SqlAlchemyStock
 from tests.support.routines import OK, Session, body
 from tests.support.servers.galera import GaleraCluster
@@ -227,7 +227,7 @@ def test_fence_confirms_a_try_whose_completion_its_galera_node_has_not_applied(
 ) -> None:
     first, lagging = first_and_lagging
     first.run("try", lambda handle: PENDING)
-    complete = partial(first.fence.run_and_complete, "x", "b", "try", first.move_try)
+    complete = partial(run_effect, first.fence, "x", "b", "try", first.move_try)
 
     assert lag.run(complete, partial(lagging.run, "confirm")) == Ok()
     assert first.stock == (8, 0, 2)
@@ -237,7 +237,7 @@ def test_fence_completes_a_try_that_its_galera_node_has_not_applied(
     lag: Lag, first_and_lagging: tuple[Shop, Shop]
 ) -> None:
     first, lagging = first_and_lagging
-    complete = partial(lagging.fence.run_and_complete, "x", "b", "try", lagging.move_try)
+    complete = partial(run_effect, lagging.fence, "x", "b", "try", lagging.move_try)
 
     assert isinstance(lag.run(lambda: first.run("try", lambda _: PENDING), complete), Ok)
     assert (first.status, first.stock) == ("TRIED", (8, 2, 0))

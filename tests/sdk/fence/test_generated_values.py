@@ -34,7 +34,7 @@ from tests.sdk.fence.counters import (
 )
 from tests.sdk.fence.inventory import on
 from tests.sdk.fence.stock import open_store
-from tests.support.calls import answer_one
+from tests.support.calls import answer_one, run_effect
 
 NUMBERS = itertools.count(1)
 # It stands still during a call, as a clock in whole seconds usually does.
@@ -179,7 +179,7 @@ def test_generated_values_survive_pending_operations(request, tmp_path, store):
 
     def complete(call, refusal=None):
         result = trypact.Refuse(refusal) if refusal else b""
-        fence.run_and_complete(call.xid, call.branch_id, call.operation, lambda handle: result)
+        run_effect(fence, call.xid, call.branch_id, call.operation, lambda handle: result)
 
     participant, seen = recording(fence, Line, trypact.PENDING, trypact.PENDING)
     tried = new_try(MOVE, LINE)
@@ -226,7 +226,7 @@ def test_external_pivot_keeps_its_values_until_its_try_ends(request, tmp_path, s
         if ending == "result":
             assert answer_one(participant, tried) == Ok()
         else:
-            fence.run_and_complete(tried.xid, tried.branch_id, "try", lambda handle: b"")
+            run_effect(fence, tried.xid, tried.branch_id, "try", lambda handle: b"")
 
         assert seen == [seen[0]] * len(seen)
         with fence.store.begin() as transaction:

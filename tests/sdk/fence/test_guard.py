@@ -36,7 +36,7 @@ from tests.sdk.fence.stock import (
     POSTGRES,
     SQLITE,
 )
-from tests.support.calls import answer_async, run_call_async
+from tests.support.calls import answer_async, run_call_async, run_effect
 from tests.support.databases import execute, update
 from tests.support.django_stock import add_database
 from tests.support.inbox import Delivery
@@ -353,9 +353,7 @@ def test_guard_detects_statement_that_was_never_awaited(runner: Runner) -> None:
     call = IncomingCall("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
     attempts = {
         "try": lambda: asyncio.run(run_call_async(fence, call, forget)),
-        "completer": lambda: runner.shop.fence.run_and_complete(
-            "x", "b", "try", in_greenlet(forget)
-        ),
+        "completer": lambda: run_effect(runner.shop.fence, "x", "b", "try", in_greenlet(forget)),
         "inbox": lambda: runner.consume(forget),
     }
 

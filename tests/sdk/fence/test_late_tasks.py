@@ -34,7 +34,7 @@ from trypact.inbox import Consumer, Inbox
 from trypact.testing import Environment
 
 from tests.sdk.fence.stock import ASYNC, open_store
-from tests.support.calls import answer_async, answer_many_async, answer_one
+from tests.support.calls import answer_async, answer_many_async, answer_one, run_effect
 from tests.support.databases import update
 from tests.support.inbox import Delivery
 from tests.support.waiting import SECONDS_MAX
@@ -175,7 +175,7 @@ async def refuses_in_completer(service: Service, work: Handler) -> None:
 
     await service.try_(pending)
     blocking = blocking_handler("the completer", effect, 0, is_async=True)
-    assert await greenlet_spawn(service.fence.run_and_complete, "x", "b", "try", blocking) == (
+    assert await greenlet_spawn(run_effect, service.fence, "x", "b", "try", blocking) == (
         Refused("no")
     )
 

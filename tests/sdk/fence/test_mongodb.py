@@ -20,6 +20,7 @@ from trypact.testing import conformance
 
 from tests.sdk.fence.old_rows import on, pending
 from tests.sdk.fence.stock import MONGODB, Gate, Shop, refused_by
+from tests.support.calls import run_effect
 from tests.support.cli import run_process
 from tests.support.mongodb_stock import finish
 from tests.support.servers.mongodb import MongoServer, ReplicaSet
@@ -241,7 +242,7 @@ def test_fence_retries_conflicts_even_if_the_handler_replaces_their_error(
         tried = (
             shop.start("try", reserve, timeout_ms=60_000)
             if way == "call"
-            else shop._threads.submit(shop.fence.run_and_complete, "x", "b", "try", reserve)
+            else shop._threads.submit(run_effect, shop.fence, "x", "b", "try", reserve)
         )
         # The other fences give up after five attempts.
         wait_until(lambda: len(shop.ran) > 5 or tried.done())
@@ -283,7 +284,7 @@ def test_fence_repeats_a_handler_that_has_caught_a_transient_error(shop: Shop, w
             answer = shop.run("try", handler, xid=xid)
         else:
             shop.run("try", pending, xid=xid, no_cancel=True)
-            answer = shop.fence.run_and_complete(xid, "b", "try", handler)
+            answer = run_effect(shop.fence, xid, "b", "try", handler)
         assert (answer, shop.stock) == (Ok(b"reserved"), (8, 2, 0)), otherwise
         database_of(shop).stock.update_one({"_id": "a"}, {"$set": {"sellable": 10, "frozen": 0}})
 

@@ -4,7 +4,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from trypact._call import PENDING, EncodedResult, Ok, Pending, Refused, decode_result, encode_result
+from trypact._call import PENDING, Expiry, Ok, Pending, Refused
 from trypact._enums import Operation
 from trypact.errors import (
     AlreadyCompleted,
@@ -17,6 +17,7 @@ from trypact.errors import (
 )
 
 from tests.sdk.fence.stock import DATABASES, Shop
+from tests.support.calls import run_effect
 
 TRY, CANCEL = Operation.TRY, Operation.CANCEL
 pytestmark = pytest.mark.parametrize(
@@ -35,21 +36,21 @@ def test_completion_commits_effect_and_fence_row_atomically(shop: Shop) -> None:
 
     shop.run("try", pending)
 
-    assert shop.fence.run_and_complete("x", "b", TRY, sell) == Ok(b'"sold"')
+    assert run_effect(shop.fence, "x", "b", TRY, sell) == Ok(b'"sold"')
     assert shop.run("try") == Ok(b'"sold"')
     assert (shop.status, shop.stock) == ("TRIED", (10, 0, 1))
     with pytest.raises(AlreadyCompleted, match="TRIED"):
-        shop.fence.run_and_complete("x", "b", TRY, sell)
+        run_effect(shop.fence, "x", "b", TRY, sell)
     assert shop.stock == (10, 0, 1)
 
 
 def test_completion_is_too_early_before_its_operation_is_pending(shop: Shop) -> None:
     with pytest.raises(CompletionTooEarly, match="unknown to this fence"):
-        shop.fence.run_and_complete("x", "b", TRY, shop.move_try)
+        run_effect(shop.fence, "x", "b", TRY, shop.move_try)
     shop.run("try")
     for operation in ("confirm", "cancel", "deliver"):
         with pytest.raises(CompletionTooEarly, match="not pending yet; the branch is TRIED"):
-            shop.fence.run_and_complete("x", "b", operation, shop.move_try)
+            run_effect(shop.fence, "x", "b", operation, shop.move_try)
     assert (shop.status, shop.stock) == ("TRIED", (8, 2, 0))
 
 
@@ -68,10 +69,10 @@ def test_refused_completion_leaves_the_writes_of_the_try_to_its_cancel(shop: Sho
     shop.run("try", partial(reserve_and_wait, shop))
 
     # The operation may be a string, for example from a queue message.
-    assert shop.fence.run_and_complete("x", "b", "try", refuse) == Refused("the bank said no")
+    assert run_effect(shop.fence, "x", "b", "try", refuse) == Refused("the bank said no")
     assert shop.run("try") == Refused("the bank said no")
     with pytest.raises(AlreadyCompleted, match="already refused"):
-        shop.fence.run_and_complete("x", "b", TRY, shop.move_try)
+        run_effect(shop.fence, "x", "b", TRY, shop.move_try)
     assert isinstance(shop.run("confirm"), Refused)
     assert (shop.status, shop.stock) == ("TRY_PENDING", (8, 2, 0))
 
@@ -85,7 +86,7 @@ def test_refused_completion_commits_its_writes_when_no_cancel_follows(
 ) -> None:
     shop.run(operation, partial(reserve_and_wait, shop), no_cancel=True)
 
-    answer = shop.fence.run_and_complete("x", "b", operation, partial(undo_and_refuse, shop))
+    answer = run_effect(shop.fence, "x", "b", operation, partial(undo_and_refuse, shop))
 
     assert answer == Refused("the bank said no")
     assert (shop.status, shop.stock) == ("REFUSED", (10, 0, 0))
@@ -102,14 +103,14 @@ def test_repeated_refusal_is_not_too_early_for_an_operation_that_runs_again(shop
         for _ in range(2):
             assert shop.run(operation, pending, **fields) == Pending()
             assert shop.try_results[-1] == (b"" if operation == "deliver" else b"7")
-            assert shop.fence.run_and_complete(operation, "b", operation, refuse) == Refused("no")
+            assert run_effect(shop.fence, operation, "b", operation, refuse) == Refused("no")
             with pytest.raises(AlreadyCompleted):
-                shop.fence.run_and_complete(operation, "b", operation, refuse)
+                run_effect(shop.fence, operation, "b", operation, refuse)
 
 
 def test_late_completion_does_not_end_the_next_run(shop: Shop) -> None:
     for operation in ("confirm", "cancel", "deliver"):
-        complete = partial(shop.fence.run_and_complete, operation, "b", operation)
+        complete = partial(run_effect, shop.fence, operation, "b", operation)
         if operation != "deliver":
             shop.run("try", lambda handle: b"", xid=operation)
         for run in (1, 2, 3):
@@ -132,7 +133,7 @@ def test_completion_rolls_back_when_effect_fails(shop: Shop) -> None:
     shop.run("try", pending)
 
     with pytest.raises(RuntimeError, match="the bank is closed"):
-        shop.fence.run_and_complete("x", "b", TRY, fail)
+        run_effect(shop.fence, "x", "b", TRY, fail)
     assert shop.run("try") == Pending()
     assert (shop.status, shop.stock) == ("TRY_PENDING", (10, 0, 0))
 
@@ -143,10 +144,10 @@ def test_completion_of_cancelled_try_runs_no_effect(shop: Shop) -> None:
     shop.run("cancel", lambda handle: b"")
 
     with pytest.raises(CancelledBeforeCompletion, match="transaction x was cancelled before"):
-        shop.fence.run_and_complete("x", "b", TRY, ran.append)
+        run_effect(shop.fence, "x", "b", TRY, ran.append)
     for xid in ("", "x ", "x" * 129):
         with pytest.raises(InvalidRequest, match="at most 128 and 64 visible ASCII"):
-            shop.fence.run_and_complete(xid, "b", TRY, ran.append)
+            run_effect(shop.fence, xid, "b", TRY, ran.append)
     assert (shop.status, ran) == ("CANCELLED", [])
 
 
@@ -156,24 +157,32 @@ def test_completion_of_try_does_not_complete_its_cancel(shop: Shop) -> None:
     assert shop.run("cancel", pending) == Pending()
 
     with pytest.raises(CancelledBeforeCompletion, match="do not apply its effect"):
-        shop.fence.run_and_complete("x", "b", TRY, ran.append)
+        run_effect(shop.fence, "x", "b", TRY, ran.append)
     with pytest.raises(CancelledBeforeCompletion):
         shop.store.complete(ran.append, "try", ok="done")
     assert shop.status == "CANCEL_PENDING"
-    assert shop.fence.run_and_complete("x", "b", CANCEL, lambda handle: b"") == Ok()
+    assert run_effect(shop.fence, "x", "b", CANCEL, lambda handle: b"") == Ok()
     assert shop.status == "CANCELLED"
     with pytest.raises(AlreadyCompleted, match=r"the cancel of .* the branch is CANCELLED"):
-        shop.fence.run_and_complete("x", "b", CANCEL, lambda handle: b"")
+        run_effect(shop.fence, "x", "b", CANCEL, lambda handle: b"")
 
 
 def test_completion_stores_any_bytes_as_result(shop: Shop) -> None:
-    result = encode_result(b"seat 7", expires_at_us=1)
+    result = b"\xff\x00seat 7"
     shop.run("try", pending)
     shop.store.complete(lambda handle: None, "try", ok=result)
 
-    answer = shop.run("try")
-    assert isinstance(answer, Ok)
-    assert decode_result(answer.result) == EncodedResult(result)
+    assert shop.run("try") == Ok(result)
+
+
+def test_duplicate_try_has_the_expiry_until_its_confirm(shop: Shop) -> None:
+    reserved = Ok(b"7", Expiry(1_800_000_000_000_001, is_coordinator_time=True))
+
+    assert shop.run("try", lambda handle: reserved) == reserved
+    assert shop.run("try") == reserved
+    shop.run("confirm", lambda handle: b"")
+    # With the expiry, a coordinator whose journal was restored would cancel a confirmed branch.
+    assert shop.run("try") == Ok(b"7")
 
 
 def test_completion_rejects_invalid_answers(shop: Shop) -> None:
@@ -203,7 +212,7 @@ def test_completion_without_a_cancel_can_refuse_after_a_database_error(shop: Sho
 
     shop.run("try", pending, no_cancel=True)
 
-    answer = shop.fence.run_and_complete("x", "b", TRY, refuse, lambda handle: None)
+    answer = run_effect(shop.fence, "x", "b", TRY, refuse, lambda handle: None)
 
     assert (answer, shop.status) == (Refused("nothing is frozen"), "REFUSED")
 
@@ -215,8 +224,8 @@ def test_try_without_a_cancel_is_refused_only_with_an_undo(shop: Shop) -> None:
     shop.run("try", partial(reserve_and_wait, shop), no_cancel=True)
 
     with pytest.raises(ParticipantError, match=r"stays pending.*undo=function"):
-        shop.fence.run_and_complete("x", "b", TRY, refuse)
+        run_effect(shop.fence, "x", "b", TRY, refuse)
     assert (shop.status, shop.stock) == ("TRY_PENDING", (8, 2, 0))
 
-    assert shop.fence.run_and_complete("x", "b", TRY, refuse, shop.move_cancel) == Refused("no")
+    assert run_effect(shop.fence, "x", "b", TRY, refuse, shop.move_cancel) == Refused("no")
     assert (shop.status, shop.stock) == ("REFUSED", (10, 0, 0))

@@ -101,7 +101,7 @@ def test_handler_result_is_stored_only_for_try_and_deliver(operation: Operation)
     has_result, status = operation in rules.WITH_RESULT, rules.DONE_STATUS[operation]
     before = None if has_result else row(Status.TRIED, b"first")
 
-    outcome = transition_after_handler(Claim(call(operation), before), b"r")
+    outcome = transition_after_handler(Claim(call(operation), before), Ok(b"r"))
 
     expected = (Ok(b"r"), row(status, b"r")) if has_result else (Ok(), row(status, b"first"))
     assert outcome == expected
@@ -125,7 +125,7 @@ def test_handler_exception_keeps_the_former_row() -> None:
 
 def test_done_and_pending_status_belong_to_their_operation() -> None:
     for operation in Operation:
-        done = transition_after_handler(Claim(call(operation), None), b"")
+        done = transition_after_handler(Claim(call(operation), None), Ok())
         pending = transition_after_handler(Claim(call(operation), None), PENDING)
         assert done.row is not None
         assert pending.row is not None

@@ -5,7 +5,7 @@ import json
 from typing import Any
 
 import pytest
-from trypact._call import IncomingCall, decode_result
+from trypact._call import IncomingCall
 from trypact._enums import Kind, Operation
 from trypact.errors import Refuse, TryTooLate
 from trypact.fence import ExternalFence, SqlAlchemyFence
@@ -23,6 +23,7 @@ from tests.sdk.fence.routine_cases import (
     rows_of,
     store,
 )
+from tests.support.calls import as_result
 from tests.support.routines import OK, PENDING, DatabaseError, Session, body, instant
 
 # Fixtures.
@@ -64,12 +65,12 @@ def through_python(fence: ExternalFence, call: IncomingCall, outcome: Any) -> tu
     intent = {}
 
     def handler(claims: Any, effect: Any) -> list[Any]:
-        result = json.loads(decode_result(claims[0].try_result).result or b"null")
+        result = json.loads(claims[0].try_result or b"null")
         intent.update(run=effect.state, run_number=claims[0].run_number, result=result)
         intent["key_prefix"] = effect.branch.removesuffix(f"{call.xid}/b")
         if isinstance(outcome, Refuse):
             raise outcome
-        return [outcome]
+        return [as_result(outcome)]
 
     (answer,) = fence.apply_once([call], Work(handler))
     is_late = isinstance(answer, TryTooLate)

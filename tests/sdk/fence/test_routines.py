@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, create_engine, inspect, make_url
-from trypact._call import IncomingCall, encode_result
+from trypact._call import IncomingCall
 from trypact._clock import now_us
 from trypact._enums import Kind, Operation
 from trypact._protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
@@ -580,7 +580,7 @@ def check_rows_and_times(session: Session, text: str) -> None:
     )
     assert json.loads(session.answer(body("try"))) == {"refused": text}
 
-    assert session.rows("a\\'\"")[0][4] == encode_result(result.encode(), FUTURE_US)
+    assert session.rows("a\\'\"")[0][4] == result.encode()
     for query in (
         FenceQuery("inventory", (("a\\'\"", "b"),)),
         FenceQuery("inventory", cursor="0 b"),

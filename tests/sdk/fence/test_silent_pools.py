@@ -105,7 +105,7 @@ def database(
 def run_try(fence: Any, handler: Callable[[], object] = bool) -> None:
     def run(*_: object) -> list[Any]:
         handler()
-        return [b""]
+        return [Ok()]
 
     call = IncomingCall(trypact.new_xid(), "pay", "bank.pay", Kind.TCC, Operation.TRY)
     assert isinstance(fence.apply_once([call], Work(run))[0], Ok)

@@ -19,6 +19,7 @@ from tests.sdk.fence import inventory as statements
 from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, call
 from tests.sdk.fence.old_rows import HOUR_US, done, on, pending
 from tests.sdk.fence.stock import ALL_FENCES, Gate, Shop, in_all_modes, refused_by
+from tests.support.calls import run_effect
 from tests.support.cleanup import CLOSED, OPEN, clean_up
 from tests.support.databases import ExternalEffects, RedisStock
 from tests.support.mongodb_stock import MongoStock
@@ -177,7 +178,7 @@ def test_skipped_row_rejects_completions_and_lasts_for_a_new_retention(shop: Sho
     assert shop.fence.skip(call("confirm")) == (True, "CONFIRM_PENDING")
 
     with pytest.raises(SkippedBeforeCompletion, match="an operator has skipped the branch"):
-        shop.fence.run_and_complete("x", "b", "confirm", shop.move_confirm)
+        run_effect(shop.fence, "x", "b", "confirm", shop.move_confirm)
     assert {refused_by(shop.run(each)) for each in ("confirm", "cancel")} == {"BRANCH_SKIPPED"}
     assert shop.run("try") == Ok(b"result of run 1")
     assert (shop.status, shop.stock) == ("CONFIRMED", (8, 2, 0))

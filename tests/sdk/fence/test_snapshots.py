@@ -24,6 +24,7 @@ from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.outbox import Message, Outbox
 
 from tests.sdk.fence.stock import BATCHING, LOCKING, MODES, Shop, open_store
+from tests.support.calls import run_effect
 from tests.support.databases import execute
 from tests.support.routines import OK, SERVERS, Session, body
 
@@ -91,7 +92,7 @@ def through_fence(shop: Shop, account: Account) -> Iterator[str]:
                     operation, book if way == "handler" else lambda _: PENDING, xid=xid, kind=kind
                 )
                 if way == "completer":
-                    store.fence.run_and_complete(xid, "b", operation, book)
+                    run_effect(store.fence, xid, "b", operation, book)
                 elif way == "own transaction":
                     complete_before(book, store, xid, "b", operation)
 

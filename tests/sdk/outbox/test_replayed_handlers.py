@@ -23,7 +23,7 @@ from trypact.outbox._message import CLASSES
 from trypact.testing import Environment
 from trypact_shop.participants.order.storage.deliveries import issue_codes
 
-from tests.support.calls import answer_async, answer_many, answer_one
+from tests.support.calls import answer_async, answer_many, answer_one, run_effect
 from tests.support.django_stock import add_database
 from tests.support.inbox import Delivery
 from tests.support.routines import derived_event_ids
@@ -249,7 +249,7 @@ def test_handler_sends_again_when_its_pending_work_was_refused(bank: RestorableD
 
     for _ in range(2):
         answer_one(bank.participant(request), delivery("x"))
-        bank.fence.run_and_complete("x", "pay", "deliver", refuse)
+        run_effect(bank.fence, "x", "pay", "deliver", refuse)
 
     assert len(bank.restore()) == 8
 

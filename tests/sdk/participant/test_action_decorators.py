@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import trypact
 from trypact import Action, Call, instrumentation
-from trypact._call import IncomingCall, Ok, Refused, decode_result
+from trypact._call import IncomingCall, Ok, Refused
 from trypact._clock import now_us
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
@@ -276,7 +276,7 @@ def test_reserved_result_keeps_first_expiry(
 
     assert isinstance(first, Ok)
     assert first == second
-    result, expires_at_us, _ = decode_result(first.result)
+    result, (expires_at_us, _) = first
     assert result == b"7"
     assert before + 60_000_000 <= expires_at_us <= now_us() + 60_000_000
 

@@ -46,7 +46,7 @@ class CorrectFence(Fence[Counter[str]]):
             (result,) = work.handler([Claim(calls[0], None)], ledger)
             if isinstance(result, Exception):
                 raise result
-            return result
+            return result.result if isinstance(result, Ok) else result
 
         if self.key(calls[0]) in self.skipped:
             return [Refused("BRANCH_SKIPPED")]

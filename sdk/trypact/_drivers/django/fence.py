@@ -58,7 +58,7 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
         xid: str,
         branch_id: str,
         operation: Operation | str,
-        effect: Callable[[BaseDatabaseWrapper], bytes | Refuse],
+        effect: Callable[[BaseDatabaseWrapper], Ok | Refuse],
         undo: Callable[[BaseDatabaseWrapper], object] | None = None,
         run_number: int | None = None,
     ) -> Ok | Refused:

@@ -3,6 +3,7 @@
 That release had no details. It stored them as phrases in `reason`, which U+001F and the generated
 values could follow, and as the texts "failed" and "null" in `result`. The generated values of an
 external Try without a Cancel were the result of a second row, which is called a side row here.
+The result of a reservation followed a header with its expiry.
 """
 
 import hashlib
@@ -10,7 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from trypact._call import CounterRecord, Refused
+from trypact._call import CounterRecord, Expiry, Refused
 from trypact._enums import Kind
 from trypact.errors import ParticipantError
 from trypact.fence._columns import RowColumns, encode_row
@@ -19,6 +20,8 @@ from trypact.fence._rules import DONE_STATUS, FINISHED, PENDING_STATUS, Key, Row
 # Precedes the generated values in a reason, and begins the branch id of a side row.
 _SEPARATOR = "\x1f"
 _RUNS_AGAIN = re.compile(r"runs again(?: ([0-9]{1,9}))?")
+# Eight bytes follow: the expiry in microseconds, whose first bit marks the coordinator's clock.
+EXPIRY_HEADER = b"\xff\x00trypact-expires"
 
 
 def unconverted_row(xid: str) -> ParticipantError:
@@ -68,7 +71,7 @@ def converted(former: Mapping[str, Any], result_of: Callable[[Key], bytes]) -> R
     if row.status is Status.REFUSED:
         return encode_row(_refused(row, former["reason"]))
     phrase, _, generated = former["reason"].partition(_SEPARATOR)
-    row = _with_phrase(row, phrase)
+    row = _with_phrase(_without_header(row), phrase)
     if row.no_cancel and not generated:
         digest = hashlib.sha256(former["branch_id"].encode()).hexdigest()[:32]
         generated = result_of((former["xid"], _SEPARATOR + digest)).decode()
@@ -79,6 +82,15 @@ def _refused(row: Row, reason: str) -> Row:
     run_number = _run_of(reason) if row.kind in (Kind.MESSAGE, Kind.NOTICE) else 1
     refusal = Refused(reason if run_number == 1 else "", row.result == b"failed")
     return row._replace(result=b"", refusal=refusal, run_number=run_number)
+
+
+def _without_header(row: Row) -> Row:
+    if not row.result.startswith(EXPIRY_HEADER):
+        return row
+    rest = row.result.removeprefix(EXPIRY_HEADER)
+    clock, at_us = divmod(int.from_bytes(rest[:8]), 2**63)
+    expiry = Expiry(at_us, bool(clock)) if row.status is Status.TRIED else None
+    return row._replace(result=rest[8:], expiry=expiry)
 
 
 def _with_phrase(row: Row, phrase: str) -> Row:

@@ -10,28 +10,36 @@ from typing import TYPE_CHECKING, Any
 lazy from sqlalchemy import text
 
 from trypact._database.conversion import Conversion
-from trypact.fence._conversion.rows import converted
+from trypact.fence._conversion.rows import EXPIRY_HEADER, converted
 from trypact.fence._rules import Key
 
 if TYPE_CHECKING:
     from trypact._database.connection import SqlConnection
 
+_HAS_HEADER = f"SUBSTR(result, 1, 17) = x'{EXPIRY_HEADER.hex()}'"
 # The expressions that differ between the dialects. `phrase` is the reason without generated values.
 _FRAGMENTS = {
     "postgresql": {
         "phrase": "split_part(reason, chr(31), 1)",
         "separator_at": "strpos(reason, chr(31))",
         "generated": "to_json(substr(reason, strpos(reason, chr(31)) + 1))",
+        "has_header": f"substr(result, 1, 17) = decode('{EXPIRY_HEADER.hex()}', 'hex')",
+        "expiry": "CAST(set_bit(CAST('x' || encode(substr(result, 18, 8), 'hex') AS bit(64)), 0, 0)"
+        " AS bigint)",
+        "expiry_byte": "get_byte(result, 17)",
     },
     "mysql": {
         "phrase": "SUBSTRING_INDEX(reason, _utf8mb4 x'1F', 1)",
         "separator_at": "LOCATE(_utf8mb4 x'1F', reason)",
         "generated": "JSON_QUOTE(SUBSTR(reason, LOCATE(_utf8mb4 x'1F', reason) + 1))",
+        "has_header": _HAS_HEADER,
+        "expiry": "CAST(CONV(HEX(SUBSTR(result, 18, 8)), 16, 10) AS UNSIGNED) & ~(1 << 63)",
+        "expiry_byte": "ASCII(SUBSTR(result, 18, 1))",
     },
 }
-# Changes only the rows that have a phrase, so that a table of usual calls is merely read. A
-# converted row either has details, or no longer meets the condition. The columns are assigned in
-# this order, because on MySQL an assignment sees the earlier ones.
+# Changes only the rows that have a phrase or a header, so that a table of usual calls is merely
+# read. A converted row either has details, or no longer meets the condition. The columns are
+# assigned in this order, because on MySQL an assignment sees the earlier ones.
 _UPDATE = """UPDATE {table} SET
   details = NULLIF(CONCAT('{{', CONCAT_WS(',',
     CASE
@@ -53,11 +61,15 @@ _UPDATE = """UPDATE {table} SET
     END,
     CASE WHEN {separator_at} > 0
         AND status NOT IN ('REFUSED', 'CONFIRMED', 'CANCELLED', 'DELIVERED')
-      THEN CONCAT('"generated":', {generated}) END
+      THEN CONCAT('"generated":', {generated}) END,
+    CASE WHEN status = 'TRIED' AND {has_header}
+      THEN CONCAT_WS(',', CASE WHEN {expiry_byte} > 127 THEN '"coordinator_clock":true' END,
+        CONCAT('"expires_at":', {expiry})) END
   ), '}}'), '{{}}'),
   result = CASE WHEN status = 'REFUSED'
     OR status = 'TRY_PENDING' AND reason LIKE 'no cancel%' AND result = 'null'
-    THEN '' ELSE result END,
+    THEN '' WHEN {has_header}
+    THEN SUBSTR(result, 26) ELSE result END,
   reason = CASE
     WHEN status = 'REFUSED' AND NOT ({is_refused_delivery}) THEN reason
     WHEN status = 'TRY_PENDING' AND reason LIKE 'refused: %' THEN SUBSTR({phrase}, 10)
@@ -65,7 +77,8 @@ _UPDATE = """UPDATE {table} SET
     ELSE '' END
 WHERE xid > {after} AND xid <= {last} AND details IS NULL AND CASE status
   WHEN 'REFUSED' THEN result = 'failed' OR {is_refused_delivery}
-  ELSE {has_fact} END"""
+  ELSE {has_fact}
+    OR {has_header} END"""
 _FINISHED = "('CONFIRMED', 'CANCELLED', 'DELIVERED')"
 # An earlier status has left the reason of a finished row behind, unless that row was skipped.
 _HAS_FACT = f"reason <> ''\n    AND (status NOT IN {_FINISHED} OR reason LIKE 'skipped: %')"
@@ -144,7 +157,7 @@ def _convert_in_python(connection: SqlConnection, table: str, after: str, last: 
     select_rows = text(
         f"SELECT xid, branch_id, action, unconverted_kind, status, result, reason FROM {table}"
         " WHERE xid > :after AND xid <= :last AND details IS NULL"
-        f" AND (status = 'REFUSED' OR {_HAS_FACT})"
+        f" AND (status = 'REFUSED' OR {_HAS_FACT} OR {_HAS_HEADER})"
     )
     select_result = text(f"SELECT result FROM {table} WHERE {_BY_KEY}")
     update = text(
