@@ -38,7 +38,8 @@ class Replayer:
     """Replays operations by the page, and stores their results in them.
 
     Args:
-        send: replays a page of items, and returns the results of the first items.
+        send: replays a page of items, and returns the results of the first items; none while
+            the first item waits for a rate limit.
         on_done: called for each operation that has succeeded.
     """
 
@@ -81,7 +82,7 @@ class Replayer:
             page = islice(takewhile(fits_page, queue), self._page_size)
             results = self._send([each.item for each in page])
             # A page is audited before it runs, so it grows only while the replays succeed.
-            self._page_size = min(2 * len(results), REPLAYS_MAX)
+            self._page_size = min(2 * len(results) or 1, REPLAYS_MAX)
             for result in results:
                 operation = queue.popleft()
                 if operation.result and not result.reason:

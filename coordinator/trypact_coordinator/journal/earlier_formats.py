@@ -118,6 +118,8 @@ def _convert_format_2(spec: Sequence[Any], specs: Sequence[BranchSpec], fields: 
         branch += [*further, branch[_REASON] == _DIVERGED]
         # `undelivered_at` stays 0, because these timelines have their latest failures.
         branch += [_first_pending_attempt(branch_spec.id, branch, fields[_TIMELINE]), 0]
+        # No call has waited for a rate limit.
+        branch.append(False)
     for entry in fields[_TIMELINE]:
         # Only the request that stood for a grace period had a number, which was its length.
         if entry[_KIND] == EntryKind.RETRY_REQUESTED and entry[_NUMBER]:

@@ -192,6 +192,7 @@ def full_branches() -> tuple[Branch, ...]:
             has_diverged=True,
             first_pending_attempt=2,
             undelivered_at=T0 + 9,
+            awaits_rate_limit=True,
         ),
         Branch(
             spec=BranchSpec(

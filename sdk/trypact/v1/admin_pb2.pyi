@@ -195,6 +195,8 @@ class _EntryKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryKind.V
     """The coordinator moved the deadline, so that a pending Try gets the poll that was still due."""
     ENTRY_KIND_WOKEN: _EntryKind.ValueType  # 25
     """An operator had the pending operations called again."""
+    ENTRY_KIND_RATE_LIMITED: _EntryKind.ValueType  # 26
+    """A call has waited for a rate limit, and was taken back unsent. It is made again later."""
 
 class EntryKind(_EntryKind, metaclass=_EntryKindEnumTypeWrapper):
     """What an entry of a timeline records."""
@@ -231,6 +233,8 @@ ENTRY_KIND_GRACE_GRANTED: EntryKind.ValueType  # 24
 """The coordinator moved the deadline, so that a pending Try gets the poll that was still due."""
 ENTRY_KIND_WOKEN: EntryKind.ValueType  # 25
 """An operator had the pending operations called again."""
+ENTRY_KIND_RATE_LIMITED: EntryKind.ValueType  # 26
+"""A call has waited for a rate limit, and was taken back unsent. It is made again later."""
 Global___EntryKind: _TypeAlias = EntryKind  # noqa: Y015
 
 class _CancelCause:
@@ -418,6 +422,7 @@ class _FindingKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FindingKi
     FINDING_KIND_OUTBOX_BACKLOG: _FindingKind.ValueType  # 18
     FINDING_KIND_SUBSCRIPTION_UNSERVED: _FindingKind.ValueType  # 19
     FINDING_KIND_EVENTS_REJECTED: _FindingKind.ValueType  # 20
+    FINDING_KIND_RATE_LIMIT: _FindingKind.ValueType  # 21
 
 class FindingKind(_FindingKind, metaclass=_FindingKindEnumTypeWrapper): ...
 
@@ -442,6 +447,7 @@ FINDING_KIND_RELAY_SILENT: FindingKind.ValueType  # 17
 FINDING_KIND_OUTBOX_BACKLOG: FindingKind.ValueType  # 18
 FINDING_KIND_SUBSCRIPTION_UNSERVED: FindingKind.ValueType  # 19
 FINDING_KIND_EVENTS_REJECTED: FindingKind.ValueType  # 20
+FINDING_KIND_RATE_LIMIT: FindingKind.ValueType  # 21
 Global___FindingKind: _TypeAlias = FindingKind  # noqa: Y015
 
 @_typing.final
@@ -2839,6 +2845,72 @@ class UnsubscribeResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UnsubscribeResponse: _TypeAlias = UnsubscribeResponse  # noqa: Y015
+
+@_typing.final
+class SetRateLimitRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PER_SECOND_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    name: _builtins.str
+    """One of its declared limits. If it is empty, the actions without a limit share this rate, and no
+    declared limit exceeds it.
+    """
+    per_second: _builtins.float
+    """Requests a second, from 0.001 to 100,000, or 0 to pause the calls. If it is unset, the rate
+    that was set for this name is removed.
+    """
+    actor: _builtins.str
+    """Both are optional, and recorded in the audit log."""
+    reason: _builtins.str
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        name: _builtins.str = ...,
+        per_second: _builtins.float | None = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_per_second", b"_per_second", "per_second", b"per_second"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_per_second", b"_per_second", "actor", b"actor", "name", b"name", "participant", b"participant", "per_second", b"per_second", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__per_second: _TypeAlias = _typing.Literal["per_second"]  # noqa: Y015
+    _WhichOneofArgType__per_second: _TypeAlias = _typing.Literal["_per_second", b"_per_second"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__per_second) -> _WhichOneofReturnType__per_second | None: ...
+
+Global___SetRateLimitRequest: _TypeAlias = SetRateLimitRequest  # noqa: Y015
+
+@_typing.final
+class SetRateLimitResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIMITS_FIELD_NUMBER: _builtins.int
+    IS_UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    is_unconfirmed: _builtins.bool
+    """The rate is stored, but another coordinator has not shown in time that it has applied it."""
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedCompositeFieldContainer[_registry_pb2.RateLimitStatus]:
+        """All limits of the participant after the change."""
+
+    def __init__(
+        self,
+        *,
+        limits: _abc.Iterable[_registry_pb2.RateLimitStatus] | None = ...,
+        is_unconfirmed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unconfirmed", b"is_unconfirmed", "limits", b"limits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetRateLimitResponse: _TypeAlias = SetRateLimitResponse  # noqa: Y015
 
 @_typing.final
 class ForgetRelayRequest(_message.Message):

@@ -116,6 +116,11 @@ class AdminServiceStub:
                 request_serializer=trypact_dot_v1_dot_admin__pb2.UnsubscribeRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_admin__pb2.UnsubscribeResponse.FromString,
                 _registered_method=True)
+        self.SetRateLimit = channel.unary_unary(
+                '/trypact.v1.AdminService/SetRateLimit',
+                request_serializer=trypact_dot_v1_dot_admin__pb2.SetRateLimitRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_admin__pb2.SetRateLimitResponse.FromString,
+                _registered_method=True)
         self.ForgetRelay = channel.unary_unary(
                 '/trypact.v1.AdminService/ForgetRelay',
                 request_serializer=trypact_dot_v1_dot_admin__pb2.ForgetRelayRequest.SerializeToString,
@@ -274,6 +279,13 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetRateLimit(self, request, context):
+        """Sets or resets the rate of a participant's calls, and waits for the other coordinators.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ForgetRelay(self, request, context):
         """Removes the last report of an outbox's relays, so that their silence is no longer a finding.
         """
@@ -406,6 +418,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.Unsubscribe,
                     request_deserializer=trypact_dot_v1_dot_admin__pb2.UnsubscribeRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_admin__pb2.UnsubscribeResponse.SerializeToString,
+            ),
+            'SetRateLimit': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetRateLimit,
+                    request_deserializer=trypact_dot_v1_dot_admin__pb2.SetRateLimitRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_admin__pb2.SetRateLimitResponse.SerializeToString,
             ),
             'ForgetRelay': grpc.unary_unary_rpc_method_handler(
                     servicer.ForgetRelay,
@@ -877,6 +894,33 @@ class AdminService:
             '/trypact.v1.AdminService/Unsubscribe',
             trypact_dot_v1_dot_admin__pb2.UnsubscribeRequest.SerializeToString,
             trypact_dot_v1_dot_admin__pb2.UnsubscribeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetRateLimit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.AdminService/SetRateLimit',
+            trypact_dot_v1_dot_admin__pb2.SetRateLimitRequest.SerializeToString,
+            trypact_dot_v1_dot_admin__pb2.SetRateLimitResponse.FromString,
             options,
             channel_credentials,
             insecure,

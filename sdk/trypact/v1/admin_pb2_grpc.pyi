@@ -75,6 +75,8 @@ class AdminServiceStub:
     """Ends a participant's subscription to a topic, unless a live instance declares it. Messages that
     transactions already have for the participant stay open.
     """
+    SetRateLimit: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetRateLimitRequest, _admin_pb2.SetRateLimitResponse]
+    """Sets or resets the rate of a participant's calls, and waits for the other coordinators."""
     ForgetRelay: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ForgetRelayRequest, _admin_pb2.ForgetRelayResponse]
     """Removes the last report of an outbox's relays, so that their silence is no longer a finding."""
     AcceptFence: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AcceptFenceRequest, _admin_pb2.AcceptFenceResponse]
@@ -139,6 +141,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Ends a participant's subscription to a topic, unless a live instance declares it. Messages that
     transactions already have for the participant stay open.
     """
+    SetRateLimit: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetRateLimitRequest, _admin_pb2.SetRateLimitResponse]  # type: ignore[assignment]
+    """Sets or resets the rate of a participant's calls, and waits for the other coordinators."""
     ForgetRelay: _aio.UnaryUnaryMultiCallable[_admin_pb2.ForgetRelayRequest, _admin_pb2.ForgetRelayResponse]  # type: ignore[assignment]
     """Removes the last report of an outbox's relays, so that their silence is no longer a finding."""
     AcceptFence: _aio.UnaryUnaryMultiCallable[_admin_pb2.AcceptFenceRequest, _admin_pb2.AcceptFenceResponse]  # type: ignore[assignment]
@@ -296,6 +300,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Ends a participant's subscription to a topic, unless a live instance declares it. Messages that
         transactions already have for the participant stay open.
         """
+
+    @_abc_1.abstractmethod
+    def SetRateLimit(
+        self,
+        request: _admin_pb2.SetRateLimitRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SetRateLimitResponse, _abc.Awaitable[_admin_pb2.SetRateLimitResponse]]:
+        """Sets or resets the rate of a participant's calls, and waits for the other coordinators."""
 
     @_abc_1.abstractmethod
     def ForgetRelay(

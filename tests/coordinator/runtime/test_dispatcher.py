@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 from trypact_coordinator.core.events import Answer, Answered, Ok, Refused, Retry, Unknown
-from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.policy import MILLISECOND, Policy
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
@@ -21,6 +21,7 @@ from trypact_coordinator.core.transaction import (
     State,
     Transaction,
 )
+from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.runtime.dispatch.dispatcher import (
@@ -30,6 +31,8 @@ from trypact_coordinator.runtime.dispatch.dispatcher import (
     Dispatcher,
 )
 from trypact_coordinator.runtime.dispatch.in_flight_limit import CALLS_MIN, InFlightLimit
+from trypact_coordinator.runtime.dispatch.pacing import Pacing, Sender
+from trypact_coordinator.runtime.dispatch.rate_limits import RateLimits
 from trypact_coordinator.runtime.dispatch.refusal_rates import RefusalRates
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -113,7 +116,12 @@ class Bench:
             self._transaction,
             self.reconnected.append,
             lambda: self.may_send,
+            self._without_limits,
         )
+
+    def _without_limits(self, sender: Sender) -> Pacing:
+        limits = RateLimits({}, MemoryJournal().objects)
+        return Pacing(limits, sender, None, self.clock, Policy(), self._transaction, print, bool)
 
     def dispatch(
         self,

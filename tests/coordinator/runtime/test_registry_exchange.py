@@ -10,6 +10,7 @@ from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.clock import JournalClock
+from trypact_coordinator.runtime.dispatch.rate_limits import RateLimits
 from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.participants.registry_exchange import RegistryExchange
@@ -148,7 +149,14 @@ async def test_exchange_stops_when_it_is_cancelled_just_after_a_request(turns: i
     registry = Registry(journal.objects, journal.find, clock, settings, lambda participant: None)
     tokens = Tokens(journal.objects, clock)
     exchange = RegistryExchange(
-        journal, registry, tokens, clock, settings, lambda: None, lambda: True
+        journal,
+        registry,
+        tokens,
+        RateLimits({}, journal.objects),
+        clock,
+        settings,
+        lambda: None,
+        lambda: True,
     )
     jobs.every(3_600, exchange.run_when_due, vital=True)
     await run_turns(10)

@@ -219,6 +219,7 @@ ROWS = [
     Row("SkipBranch", "", OPERATORS, lambda c: {**command(c), "branch_id": "b"}),
     Row("RemoveParticipant", "", OPERATORS, lambda _: {"participant": "inventory"}),
     Row("Unsubscribe", "", OPERATORS, lambda _: {"participant": "inventory", "topic": "other"}),
+    Row("SetRateLimit", "", OPERATORS, lambda _: {"participant": "inventory"}),
     Row("ForgetRelay", "", OPERATORS, lambda _: {"outbox": "unknown"}),
     Row("CompareFences", "", OPERATORS),
     Row("RepairTransaction", "", OPERATORS, command),

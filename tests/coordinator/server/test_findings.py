@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from trypact.v1 import admin_pb2, registry_pb2
 from trypact.v1.admin_pb2 import Coordinator
 from trypact_coordinator.ports import TrafficCounts
+from trypact_coordinator.runtime.dispatch.rate_limits import BACKLOG_AGE_US, LimitStatus
 from trypact_coordinator.runtime.participants.view import ParticipantView
 from trypact_coordinator.runtime.stats import ANONYMOUS
 from trypact_coordinator.server.explain.findings import (
@@ -67,6 +68,16 @@ CASES = {
     "warning: 1 participant cannot be reached from b: stock": Facts([REACHES, CUT_OFF], [STOCK]),
     "warning: The release of stock has no handler for order.paid": Facts(
         participants=[replace(STOCK, unserved_topics=("order.paid",))]
+    ),
+    "warning: The rate limit stock is paused": Facts(
+        # The pause of a participant also pauses its declared limits.
+        limits=[LimitStatus("stock", 0, None, 0), LimitStatus("stock/erp", 0, 8)]
+    ),
+    "warning: The rate limit stock/erp allows 8 requests a second, and has had a queue": Facts(
+        limits=[
+            LimitStatus("stock/erp", 8, 8, None, 20, BACKLOG_AGE_US),
+            LimitStatus("stock/mail", 8, 8, None, 20, BACKLOG_AGE_US - 1),
+        ]
     ),
     "urgent: No relay of orders has reported for 3 minutes": relay(is_silent=True, dead_messages=1),
     "warning: Events of orders have waited": relay(oldest_age_ms=OUTBOX_AGE_MS_MAX + 1),

@@ -41,6 +41,7 @@ def without_later_facts(tx: Transaction) -> Transaction:
         has_diverged=False,
         first_pending_attempt=0,
         undelivered_at=0,
+        awaits_rate_limit=False,
     )
     _, second, third = tx.branches
     second = replace(second, spec=replace(second.spec, is_event_copy=False))

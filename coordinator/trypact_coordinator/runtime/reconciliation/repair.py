@@ -50,6 +50,7 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.ports import Clock, FenceQuery, Journal, Query
+from trypact_coordinator.runtime.dispatch.pacing import Pacing
 from trypact_coordinator.runtime.reconciliation.comparison import PAGE_SIZE, with_xid
 from trypact_coordinator.runtime.reconciliation.fences import Fences, Reading
 from trypact_coordinator.runtime.transactions.driver import Driver
@@ -111,6 +112,7 @@ class Repairer:
         journal: has the transactions and the audit log.
         driver: steps them.
         fences: of their participants.
+        pacing: gives each replay its turn under a rate limit.
         clock: the journal's time.
         policy: of the core.
     """
@@ -120,12 +122,14 @@ class Repairer:
         journal: Journal,
         driver: Driver,
         fences: Fences,
+        pacing: Pacing,
         clock: Clock,
         policy: Policy,
     ) -> None:
         self._journal = journal
         self._driver = driver
         self._fences = fences
+        self._pacing = pacing
         self._clock = clock
         self._policy = policy
         # How often new shards were added, in all and before the last complete search.
@@ -277,8 +281,9 @@ class Repairer:
     async def replay(self, steps: Sequence[Step]) -> list[Repaired]:
         """Send operations again in order, each if it is the next one that its fence lacks.
 
-        Returns the results of the first steps, at least one. It stops after a step that has not
-        succeeded, when its time is used, and at a step that needs another coordinator.
+        Returns the results of the first steps. It stops after a step that has not succeeded, when
+        its time is used, and at a step that needs another coordinator. It returns no result only if
+        the first step has waited for a rate limit all that time.
 
         Raises UnknownTransaction and HeldElsewhere for the first step.
         """
@@ -294,6 +299,10 @@ class Repairer:
         # An operator may be correcting the branch by hand.
         if first in due and tx.paused and branch.state not in SETTLED:
             return [Repaired(RepairOutcome.PENDING, "it is paused; resume it, or skip the branch")]
+        limit = self._pacing.limits.of(branch.spec.action)
+        if first in due and limit and not limit.per_second:
+            why = f"the rate limit {limit.key} is paused; see `trypact participant limit`"
+            return [Repaired(RepairOutcome.PENDING, why)]
         if due:
             await self._journal.audit.write(*(step.audit for step in due))
         results: list[Repaired] = []
@@ -309,6 +318,8 @@ class Repairer:
             if not (step in due or _has_answer(step, tx, branch, reading)):
                 results.append(Repaired(RepairOutcome.UNCHANGED))
                 continue
+            if not await self._pacing.wait_for_turn(branch.spec.action, step.operation, deadline):
+                break
             try:
                 results.append(await self._send(step, tx, branch))
             except HeldElsewhere:

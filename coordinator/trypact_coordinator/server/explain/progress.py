@@ -108,7 +108,7 @@ def _is_active(tx: Transaction, branch: Branch) -> bool:
     operation = operation_of_branch(tx, branch)
     if operation is None:
         return False
-    may_still_run = branch.state is BranchState.TRYING
+    may_still_run = branch.state is BranchState.TRYING or branch.awaits_turn
     return (
         may_still_run or OUTSTANDING_OPERATION.get(branch.state) is operation or branch.due_at > 0
     )
