@@ -1,10 +1,15 @@
 """A stand-in for a payment provider, with the rules that Stripe documents for its API.
 
 * An idempotency key belongs to one endpoint and its parameters. A duplicate request gets the
-  first response again, even if that was an error or the payment has changed since.
+  first response again, with the header `Idempotent-Replayed`, even if that was an error such as
+  a 500, or the payment has changed since.
 * A key is forgotten after a day, and the same request then creates another payment.
 * A page closes by itself after a day. Closing a page that is not open is an error, and so is
   refunding a payment that is not paid.
+* A payment of less than 50 cents is rejected.
+* A bank debit cannot be stopped, and can fail days later.
+* A refund can fail, even after it was reported as finished. The payment is then paid again, and
+  the webhook has the type "refund.failed".
 
 Its test cards select what goes wrong:
 
@@ -13,9 +18,12 @@ Its test cards select what goes wrong:
     twice        is paid, and its webhook arrives twice
     lost         is paid, and all its webhooks are lost
     transfer     stays "transferring" until `POST /bank/ID`
+    debit        stays "processing" until `POST /bank/ID`, and cannot be closed
     slow_refund  is paid, and its refund stays "refunding" until `POST /bank/ID`
 
-`POST /clock?hours=N` lets time pass. docs/how-to/payment-providers.md shows how to run it.
+`POST /bank/ID?fails=true` lets a transfer, a debit or the latest refund fail. After
+`POST /error?xid=XID`, the order's next POST request fails with a 500. `POST /clock?hours=N` lets
+time pass. docs/how-to/payment-providers.md shows how to run it.
 """
 
 import asyncio
@@ -26,7 +34,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import httpx
 from fastapi import BackgroundTasks, Body, FastAPI, HTTPException, Request
@@ -35,9 +43,12 @@ from pydantic import BaseModel, Field
 
 SHOP = os.environ.get("SHOP_URL", "http://127.0.0.1:8000")
 DAY_S = 24 * 3600
+CENTS_MIN = 50
 WEBHOOK_ATTEMPTS = 300
 
-Status = Literal["open", "transferring", "closed", "declined", "paid", "refunding", "refunded"]
+Status = Literal[
+    "open", "transferring", "processing", "closed", "declined", "paid", "refunding", "refunded"
+]
 
 
 class Payment(BaseModel):
@@ -48,6 +59,8 @@ class Payment(BaseModel):
     url: str | None
     status: Status = "open"
     card: str = ""
+    # The number of refunds that the provider has accepted, including those that have failed since.
+    refunds: int = 0
     # The statuses with which the shop has answered the webhooks.
     webhooks: list[int] = []
     created_at: float = Field(exclude=True)
@@ -74,6 +87,8 @@ app = FastAPI()
 shop = httpx.AsyncClient(base_url=SHOP, timeout=30.0)
 payments: dict[str, Payment] = {}
 first_uses: dict[str, FirstUse] = {}
+# The xids whose next POST request fails.
+next_errors: set[str] = set()
 app.state.skipped_s = 0.0
 
 
@@ -88,13 +103,23 @@ async def idempotent(request: Request, execute: Callable[[], Payment]) -> JSONRe
     first = first_uses.get(key)
     if first is None or now() > first.used_at + DAY_S:
         try:
+            raise_planned_error(request, parameters)
             first = FirstUse(path, parameters, now(), 200, execute().model_dump())
         except HTTPException as error:
             first = FirstUse(path, parameters, now(), error.status_code, {"detail": error.detail})
         first_uses[key] = first
-    elif (first.path, first.parameters) != (path, parameters):
+        return JSONResponse(first.content, first.status_code)
+    if (first.path, first.parameters) != (path, parameters):
         raise HTTPException(400, f"The key {key} belongs to another request, to {first.path}.")
-    return JSONResponse(first.content, first.status_code)
+    return JSONResponse(first.content, first.status_code, {"Idempotent-Replayed": "true"})
+
+
+def raise_planned_error(request: Request, parameters: dict[str, Any]) -> None:
+    payment_id = request.path_params.get("payment_id")
+    metadata = find(payment_id).metadata if payment_id else parameters["metadata"]
+    if (xid := metadata.get("xid")) in next_errors:
+        next_errors.remove(xid)
+        raise HTTPException(500, "The provider has failed.")
 
 
 def find(payment_id: str) -> Payment:
@@ -107,7 +132,11 @@ def find(payment_id: str) -> Payment:
 
 
 def take_card(payment_id: str, card: str, later: BackgroundTasks) -> Payment:
-    outcomes: dict[str, Status] = {"declined": "declined", "transfer": "transferring"}
+    outcomes: dict[str, Status] = {
+        "declined": "declined",
+        "transfer": "transferring",
+        "debit": "processing",
+    }
     payment = find(payment_id)
     payment.change(("open",), outcomes.get(card, "paid"))
     payment.card = card
@@ -115,9 +144,9 @@ def take_card(payment_id: str, card: str, later: BackgroundTasks) -> Payment:
     return payment
 
 
-async def notify(payment: Payment) -> None:
+async def notify(payment: Payment, **details: str) -> None:
     """Send each webhook until the shop acknowledges it."""
-    event = {"id": payment.id, "metadata": payment.metadata}
+    event = {"id": payment.id, "metadata": payment.metadata, **details}
     for _ in range({"twice": 2, "lost": 0}.get(payment.card, 1)):
         for _ in range(WEBHOOK_ATTEMPTS):
             with suppress(httpx.HTTPError):
@@ -140,6 +169,8 @@ async def create(
     """Create an unpaid payment with its page."""
 
     def execute() -> Payment:
+        if cents < CENTS_MIN:
+            raise HTTPException(400, f"The amount must be at least {CENTS_MIN} cents.")
         payment_id = f"pay_{secrets.token_hex(12)}"
         url = str(request.url_for("pay", payment_id=payment_id))
         payment = Payment(id=payment_id, cents=cents, metadata=metadata, url=url, created_at=now())
@@ -182,6 +213,7 @@ async def refund(payment_id: str, request: Request) -> JSONResponse:
     def execute() -> Payment:
         payment = find(payment_id)
         payment.change(("paid",), "refunding" if payment.card == "slow_refund" else "refunded")
+        payment.refunds += 1
         return payment
 
     return await idempotent(request, execute)
@@ -199,13 +231,26 @@ async def pay(payment_id: str, later: BackgroundTasks, card: str = "good") -> di
 
 
 @app.post("/bank/{payment_id}")
-async def finish_at_the_bank(payment_id: str, later: BackgroundTasks) -> Payment:
-    """Finish a transfer or a slow refund."""
+async def finish_at_the_bank(
+    payment_id: str, later: BackgroundTasks, fails: bool = False
+) -> Payment:
+    """Finish a transfer, a debit or a slow refund, or let it fail. A finished refund can fail."""
     payment = find(payment_id)
-    status: Status = "paid" if payment.status == "transferring" else "refunded"
-    payment.change(("transferring", "refunding"), status)
-    later.add_task(notify, payment)
+    details = {}
+    if not payment.refunds:
+        payment.change(("transferring", "processing"), "declined" if fails else "paid")
+    elif fails:
+        payment.change(("refunding", "refunded"), "paid")
+        details = {"type": "refund.failed", "refund": f"re_{secrets.token_hex(12)}"}
+    else:
+        payment.change(("refunding",), "refunded")
+    later.add_task(notify, payment, **details)
     return payment
+
+
+@app.post("/error", status_code=204)
+async def plan_error(xid: str) -> None:
+    next_errors.add(xid)
 
 
 @app.post("/clock", status_code=204)

@@ -72,11 +72,12 @@ func startShop(t *testing.T) *testShop {
 
 func (s *testShop) startProvider(t *testing.T) {
 	s.payment.Store("open")
+	page := Page{ID: "pay_1", URL: "/pay/1"}
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasSuffix(r.URL.Path, "/close") {
 			s.payment.Store("closed")
 		}
-		_ = json.NewEncoder(w).Encode(Payment{Page{ID: "pay_1", URL: "/pay/1"}, s.payment.Load().(string)})
+		_ = json.NewEncoder(w).Encode(Payment{Page: page, Status: s.payment.Load().(string)})
 	}))
 	t.Cleanup(server.Close)
 	providerURL = server.URL

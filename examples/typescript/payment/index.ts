@@ -2,12 +2,15 @@
 // docs/how-to/payment-providers.md explains the program, and shows how to run it.
 
 import { once } from "node:events";
-import { Pay } from "./actions.js";
-import { closeOrRefund, pay } from "./provider.js";
+import { Pay, RefundAgain } from "./actions.js";
+import { closeOrRefund, pay, refundAgain } from "./provider.js";
 import { app } from "./routes.js";
 import { pool, shop } from "./shop.js";
 
-shop.external().saga(Pay, { try: pay, cancel: closeOrRefund });
+// A fifth below a provider's 100 requests a second. A Cancel sends up to three requests.
+const rateLimit = { name: "provider", perSecond: 80, requests: 3 };
+shop.external().saga(Pay, { try: pay, cancel: closeOrRefund, rateLimit });
+shop.external().message(RefundAgain, { deliver: refundAgain, rateLimit });
 
 const stop = await shop.start();
 const port = Number(process.env.PORT ?? 8000);

@@ -1,10 +1,11 @@
 import express, { type NextFunction, type Request, type Response } from "express";
 import { httpStatus, xidOf } from "trypact";
-import { Hold, Order, Pay, Place } from "./actions.js";
+import { Hold, Order, Pay, Place, RefundAgain } from "./actions.js";
 import { shop } from "./shop.js";
 
 const PRICE_CENTS = 1200;
 const MINUTE_MS = 60_000;
+const PROVIDER_ID = /^\w{1,64}$/;
 
 const { client } = shop;
 export const app = express();
@@ -39,10 +40,15 @@ app.post("/orders/:number/extend", async (request, response) => {
   response.sendStatus(204);
 });
 
-// It trusts nothing in its request, because only the Try reads the provider.
+// It trusts nothing in its request, because only the handlers read the provider.
 app.post("/webhook", express.json(), async (request, response) => {
-  const xid = request.body?.metadata?.xid;
-  if (xid) await Pay.wake(client, xid);
+  const { id = "", type, refund, metadata } = request.body ?? {};
+  if (metadata?.xid) {
+    if (type === "refund.failed" && PROVIDER_ID.test(id)) {
+      await client.start("refund", [RefundAgain.with(String(id))], { key: ["refund", refund] });
+    }
+    await Pay.wake(client, metadata.xid);
+  }
   response.sendStatus(204);
 });
 

@@ -73,10 +73,10 @@ class Order:
         }
 
 
-def shop_command(language: str, port: int) -> list[str | Path]:
+def shop_command(language: str, port: int, python_folder: Path = EXAMPLE) -> list[str | Path]:
     """Build a shop, and return its command."""
     if language == "python":
-        return [BIN / "uvicorn", "shop:app", "--app-dir", EXAMPLE, "--port", str(port)]
+        return [BIN / "uvicorn", "shop:app", "--app-dir", python_folder, "--port", str(port)]
     if language == "go":
         return builds.go_payment_command()
     if language == "typescript":
@@ -94,7 +94,8 @@ class Shop(AsyncExitStack):
     def __init__(self, language: str, database_url: str, journal_url: str) -> None:
         super().__init__()
         self.language = language
-        self.poll_interval = NO_POLLS
+        self.python_folder = EXAMPLE
+        self._poll_interval = NO_POLLS
         self.orders: list[Order] = []
         self.processes: dict[str, ServerProcess] = {}
         self._ports = {"shop": free_port(), "spare": free_port()}
@@ -112,7 +113,7 @@ class Shop(AsyncExitStack):
     async def open(self) -> None:
         """Create the tables, start all processes, and wait until an order succeeds."""
         install_fence(self._database_url)
-        self.sql = self.enter_context(connect(self._database_url))
+        self.connect()
         self.sql((EXAMPLE / "schema.sql").read_text())
         self.sql(f"INSERT INTO stock VALUES ('vase', {STOCK['vase']}, 0)")
         self.coordinator_url = self.enter_context(load_balancer(self._http.values()))
@@ -125,6 +126,17 @@ class Shop(AsyncExitStack):
         await self.enter_async_context(self.provider.serve())
         await self.start(*COORDINATORS)
         await self.start("shop")
+        await self.until_selling()
+
+    def connect(self) -> None:
+        """Open the test's own connection to the shop's database."""
+        self.sql = self.enter_context(connect(self._database_url))
+
+    async def restart_coordinators(self, poll_interval: str) -> None:
+        for name in COORDINATORS:
+            await asyncio.to_thread(self.processes[name].stop)
+        self._poll_interval = poll_interval
+        await self.start(*COORDINATORS)
         await self.until_selling()
 
     async def until_selling(self) -> None:
@@ -151,7 +163,12 @@ class Shop(AsyncExitStack):
     async def _start(self, name: str) -> None:
         if name in COORDINATORS:
             arguments = (
-                *("--http-listen", self._http[name], "--pending-poll-interval", self.poll_interval),
+                *(
+                    "--http-listen",
+                    self._http[name],
+                    "--pending-poll-interval",
+                    self._poll_interval,
+                ),
                 *("--backoff-base", "20ms", "--backoff-cap", "500ms"),
             )
             process, _ = await asyncio.to_thread(
@@ -167,7 +184,8 @@ class Shop(AsyncExitStack):
                 "TRYPACT_SERVER": self.servers,
                 "TRYPACT_URL": self.coordinator_url,
             }
-            process = ServerProcess(shop_command(self.language, self._ports[name]), variables)
+            command = shop_command(self.language, self._ports[name], self.python_folder)
+            process = ServerProcess(command, variables)
         self.processes[name] = process
         self.callback(process.kill)
         await asyncio.to_thread(process.wait_for, "listening on|Started Shop|Uvicorn running")
@@ -278,13 +296,17 @@ class Shop(AsyncExitStack):
         reply = await self.http.post(url, params={"card": card})
         return str(reply.raise_for_status().json()["status"])
 
-    async def finish_at_the_bank(self, order: Order) -> None:
+    async def finish_at_the_bank(self, order: Order, *, fails: bool = False) -> None:
         url = f"{self.provider.url}/bank/{self.payment(order).id}"
-        (await self.http.post(url)).raise_for_status()
+        (await self.http.post(url, params={"fails": fails})).raise_for_status()
 
-    async def call_webhook(self, xid: str) -> int:
+    async def plan_error(self, order: Order) -> None:
+        """Let the order's next POST request fail with a 500, which the provider replays."""
+        (await self.http.post(f"{self.provider.url}/error?xid={order.xid}")).raise_for_status()
+
+    async def call_webhook(self, xid: str, **fields: str) -> int:
         """Call the webhook's route as any stranger can, and return the status."""
-        event = {"id": "pay_forged", "metadata": {"xid": xid}}
+        event = {"id": "pay_forged", "metadata": {"xid": xid}, **fields}
         return (await self.http.post(f"{self.url}/webhook", json=event)).status_code
 
     async def until_webhooks(self, order: Order, count: int = 1) -> None:
@@ -342,19 +364,19 @@ class Shop(AsyncExitStack):
         }[self._server]
         return int(self.sql(f"SELECT COUNT(*) FROM {query}")[0][0])
 
+    async def is_idle(self) -> bool:
+        listing = await cli.run("tx", "list", "--open", "-o", "ids", server=self.servers)
+        return listing.code == 0 and not listing.out.split()
+
     async def check(self) -> None:
         """Wait until all transactions are closed; compare the rows, payments and responses."""
-
-        async def is_idle() -> bool:
-            listing = await cli.run("tx", "list", "--open", "-o", "ids", server=self.servers)
-            return listing.code == 0 and not listing.out.split()
-
-        await until(is_idle, period_s=0.1, seconds_max=4 * SECONDS_MAX)
+        await until(self.is_idle, period_s=0.1, seconds_max=4 * SECONDS_MAX)
         faults = [(fault, order) for order in self.orders if (fault := self._fault_of(order))]
         assert not faults, f"{len(faults)} orders are wrong, such as {faults[:3]}"
         sold = dict(self.sql("SELECT item, COUNT(*) FROM orders WHERE state = 'paid' GROUP BY 1"))
         left = {(item, pieces - sold.get(item, 0), 0) for item, pieces in STOCK.items()}
         assert set(self.sql("SELECT * FROM stock")) == left
+        assert self.sql("SELECT COUNT(*) FROM trypact_outbox")[0][0] == sum(sold.values())
 
     def _fault_of(self, order: Order) -> str:
         state, status = self.ending(order)
@@ -367,7 +389,7 @@ class Shop(AsyncExitStack):
             "the order is still unpaid": state == "unpaid",
             "the cause is missing": state == "cancelled",
             "the money differs from the order": kept != [CENTS] * is_paid,
-            "the buyer can still pay": status in ("open", "transferring"),
+            "the buyer can still pay": status in ("open", "transferring", "processing"),
             "several pages": len(order.pages) > 1,
             "failure of a paid order": is_paid and (failures or DONE in order.withdrawals),
             "success without payment": not is_paid

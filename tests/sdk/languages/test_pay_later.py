@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +19,7 @@ from tests.sdk.languages.pay_later import (
     CANCELLED,
     COORDINATORS,
     DONE,
+    EXAMPLE,
     PAGE,
     PAID,
     QUICK_POLLS,
@@ -25,6 +27,7 @@ from tests.sdk.languages.pay_later import (
     Shop,
     race,
 )
+from tests.sdk.languages.pay_later_audit import Audit
 from tests.sdk.languages.provider import Gate
 from tests.support import cli
 from tests.support.language_services import TOOL_SECONDS_MAX, run_tool
@@ -51,7 +54,7 @@ SOURCES = {
 EXPLAINING_SECTIONS = ("Example", "Withdraw an unpaid order")
 SHORT_TIMEOUT_S = 3
 POOL_SIZE = 10
-BUYERS, SOAK_KILLS = 8, 12
+BUYERS = 8
 
 
 @pytest.fixture
@@ -154,6 +157,14 @@ async def outage_at_the_checkout(shop: Shop) -> None:
     await shop.until_ending(order, "failed", "closed")
 
 
+async def replayed_error_at_the_checkout(shop: Shop) -> None:
+    order = shop.order(saved_card="good")
+    await shop.plan_error(order)
+    await shop.begin(order)
+    await shop.until_ending(order, *PAID)
+    assert len(shop.provider.payments(order.xid)) == 1
+
+
 async def page_of_a_retry_after_a_forgotten_key(shop: Shop) -> None:
     """The first Try times out, and the provider forgets its key before the retry."""
     order = shop.order()
@@ -252,12 +263,12 @@ async def extension(shop: Shop) -> None:
     assert await shop.extend(Order(buyer=9001)) == (404, "not_found")
 
 
-async def start_transfer(shop: Shop) -> Order:
+async def start_transfer(shop: Shop, card: str = "transfer") -> Order:
     async def is_extended() -> bool:
         return await shop.time_to_pay(order) == timedelta(days=14)
 
     order = await shop.unpaid_order()
-    await shop.pay(order, "transfer")
+    await shop.pay(order, card)
     await until(is_extended, period_s=0.2)
     return order
 
@@ -266,6 +277,21 @@ async def withdrawn_transfer(shop: Shop) -> None:
     order = await start_transfer(shop)
     assert await shop.withdraw(order) == DONE
     await shop.until_ending(order, "withdrawn", "closed")
+
+
+async def failed_debit(shop: Shop) -> None:
+    order = await start_transfer(shop, "debit")
+    await shop.finish_at_the_bank(order, fails=True)
+    await shop.until_ending(order, "refused", "declined")
+
+
+async def debit_that_arrives_after_the_withdrawal(shop: Shop) -> None:
+    order = await start_transfer(shop, "debit")
+    reads = shop.reads(order)
+    assert await shop.withdraw(order) == DONE
+    await until(lambda: shop.reads(order) > reads)
+    await shop.finish_at_the_bank(order)
+    await shop.until_ending(order, "withdrawn", "refunded")
 
 
 async def days_pass_at_the_provider(shop: Shop) -> None:
@@ -376,6 +402,65 @@ async def charge_without_a_response(shop: Shop) -> None:
     assert shop.ending(order) == ("withdrawn", "refunded")
 
 
+# ---------------------------------------------------------------- failed refunds
+
+
+async def paid_after_the_withdrawal(shop: Shop, card: str = "good") -> Order:
+    order = await shop.unpaid_order()
+    closing = shop.provider.add_gate(Gate(), "close", order.xid)
+    assert await shop.withdraw(order) == DONE
+    await shop.pay(order, card)
+    closing.open()
+    await until(lambda: shop.payment(order).refunds)
+    return order
+
+
+async def refund_that_fails_while_pending(shop: Shop) -> None:
+    order = await paid_after_the_withdrawal(shop, "slow_refund")
+    shop.payment(order).card = "lost"  # So only the order's own Cancel can refund again.
+    await shop.finish_at_the_bank(order, fails=True)
+    await shop.call_webhook(order.xid)
+    await shop.until_settled(order)
+    assert shop.ending(order) == ("withdrawn", "refunded")
+
+
+async def refund_that_fails_after_the_transaction(shop: Shop) -> None:
+    """The next refund gets a 500, and the one after it fails too, so an operator must act."""
+
+    async def stuck_refunds() -> list[str]:
+        listing = await cli.run("tx", "list", "--stuck", "-o", "ids", server=shop.servers)
+        return [xid for xid in listing.out.split() if xid.startswith("refund-")]
+
+    order = await paid_after_the_withdrawal(shop, "twice")
+    await shop.until_settled(order)
+    await shop.plan_error(order)
+    await shop.finish_at_the_bank(order, fails=True)
+    await shop.until_ending(order, "withdrawn", "refunded")
+
+    await shop.finish_at_the_bank(order, fails=True)
+    await until(stuck_refunds, period_s=0.5)
+    assert (shop.ending(order), shop.payment(order).refunds) == (("withdrawn", "paid"), 2)
+
+    await shop.http.post(f"{shop.provider.url}/payments/{shop.payment(order).id}/refund")
+
+    async def have_ended() -> bool:
+        for xid in (xids := await stuck_refunds()):
+            await cli.run("tx", "retry", xid, "--reason", "repaid", server=shop.servers)
+        return not xids
+
+    await until(have_ended, period_s=0.5)
+
+
+async def forged_failures_of_refunds(shop: Shop) -> None:
+    """The final check finds the money of the order, and no open transaction."""
+    order = shop.order(saved_card="good")
+    assert await shop.place(order) == (200, {"paid": True})
+    for number, payment_id in enumerate((shop.payment(order).id, "pay_0", "", "..", "a/close")):
+        event = {"type": "refund.failed", "id": payment_id, "refund": f"re_{number}"}
+        assert await shop.call_webhook(order.xid, **event) == 204
+    await until(lambda: shop.reads(order))
+
+
 # ---------------------------------------------------------------- faults of the whole shop
 
 
@@ -399,11 +484,7 @@ async def slow_provider(shop: Shop) -> None:
 
 async def lost_webhooks(shop: Shop) -> None:
     """Only polls can find these payments, so the coordinators are restarted to send them."""
-    for name in COORDINATORS:
-        await asyncio.to_thread(shop.processes[name].stop)
-    shop.poll_interval = QUICK_POLLS
-    await shop.start(*COORDINATORS)
-    await shop.until_selling()
+    await shop.restart_coordinators(QUICK_POLLS)
     orders = await unpaid_orders(shop, BUYERS)
 
     for order in orders:
@@ -499,12 +580,18 @@ async def test_pay_later_example_keeps_rows_and_payments_consistent(shop: Shop) 
     await run_cases(
         shop,
         *(commands_of_the_guide, double_click, sold_out, declined_card, saved_cards),
-        *(outage_at_the_checkout, page_of_a_retry_after_a_forgotten_key),
+        *(
+            outage_at_the_checkout,
+            replayed_error_at_the_checkout,
+            page_of_a_retry_after_a_forgotten_key,
+        ),
         *(duplicate_and_late_webhooks, webhooks_of_unknown_orders, forged_webhooks),
         *(webhook_during_the_first_try, webhook_during_a_poll, outage_beyond_the_retry_budget),
         *(extension, withdrawn_transfer, expiry, cancellation_by_an_operator),
         *(withdrawal, withdrawal_before_the_order, payment_while_the_page_is_closed),
         *(late_creation, late_charge, charge_without_a_response),
+        *(failed_debit, debit_that_arrives_after_the_withdrawal, forged_failures_of_refunds),
+        *(refund_that_fails_while_pending, refund_that_fails_after_the_transaction),
     )
     await slow_provider(shop)
     await days_pass_at_the_provider(shop)
@@ -529,26 +616,30 @@ async def test_pay_later_example_survives_crashes_during_calls_to_the_provider(s
 @pytest.mark.soak
 @pytest.mark.nginx
 @pytest.mark.parametrize(("language", "database"), SHOPS)
-async def test_pay_later_example_survives_random_kills(shop: Shop) -> None:
-    rng = random.Random(2)
+async def test_pay_later_example_survives_random_kills(
+    shop: Shop, database: str, postgres_server: PostgresServer, request: pytest.FixtureRequest
+) -> None:
+    own_server = [request.getfixturevalue("mysql_server")] if database == "mysql" else []
 
-    async def kill_and_restart() -> None:
-        for name in ["shop", *COORDINATORS] * (SOAK_KILLS // 3):
-            await last_for(rng.uniform(1, 4))
-            shop.kill(name)
-            await shop.start(name)
+    await Audit(shop, [postgres_server, *own_server], seed=2).run(rounds=3)
 
-    async def buy(seed: int) -> None:
-        own = random.Random(seed)
-        while not killing.done() and len(shop.orders) < 900:
-            await race(shop, own)
-
-    killing = asyncio.create_task(kill_and_restart())
-    await asyncio.gather(killing, *map(buy, range(BUYERS)))
-
-    await shop.check()
     endings = {shop.ending(order) for order in shop.orders}
-    assert endings >= {PAID, ("withdrawn", "closed"), ("withdrawn", "refunded")}
+    assert endings >= {PAID, ("refused", "declined"), ("withdrawn", "refunded")}
+    assert any(payment.refunds == 2 for payment in filter(None, map(shop.payment, shop.orders)))
+
+
+@pytest.mark.soak
+@pytest.mark.nginx
+@pytest.mark.parametrize(("language", "database"), SHOPS[:1])
+async def test_audit_finds_a_shop_that_ignores_failed_refunds(shop: Shop, tmp_path: Path) -> None:
+    source = (EXAMPLE / "shop.py").read_text()
+    (tmp_path / "shop.py").write_text(source.replace('"refund.failed"', '"refund.ignored"'))
+    shop.kill("shop")
+    shop.python_folder = tmp_path
+    await shop.start("shop")
+
+    with pytest.raises(AssertionError, match="the money differs from the order"):
+        await Audit(shop, [], seed=2).run(rounds=1)
 
 
 @pytest.mark.soak

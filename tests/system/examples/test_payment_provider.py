@@ -14,7 +14,12 @@ KEY = {"Idempotency-Key": "order-1/pay"}
 
 @pytest.fixture
 async def provider() -> AsyncIterator[httpx.AsyncClient]:
-    app = runpy.run_path(str(ROOT / "examples/payment/provider.py"))["app"]
+    names = runpy.run_path(str(ROOT / "examples/payment/provider.py"))
+    app = names["app"]
+    # The shop acknowledges each webhook.
+    names["notify"].__globals__["shop"] = httpx.AsyncClient(
+        transport=httpx.MockTransport(lambda _: httpx.Response(204)), base_url="http://shop"
+    )
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://pay") as http:
         yield http
 
@@ -79,3 +84,39 @@ async def test_provider_rejects_closing_or_charging_an_expired_page(
 
     assert (closing.status_code, charge.status_code) == (400, 400)
     assert (await provider.get(path)).json()["status"] == "closed"
+
+
+async def test_provider_replays_a_500_for_its_key_only(provider: httpx.AsyncClient) -> None:
+    await provider.post("/error?xid=order-1")
+
+    responses = [await provider.post("/payments", json=ORDER, headers=KEY) for _ in range(2)]
+    other = await provider.post("/payments", json=ORDER, headers={"Idempotency-Key": "other"})
+
+    seen = [(each.status_code, each.headers.get("Idempotent-Replayed")) for each in responses]
+    assert (seen, other.status_code) == ([(500, None), (500, "true")], 200)
+
+
+async def test_provider_rejects_an_amount_below_its_minimum(provider: httpx.AsyncClient) -> None:
+    responses = [await provider.post("/payments", json=ORDER | {"cents": n}) for n in (49, 50)]
+
+    assert [each.status_code for each in responses] == [400, 200]
+
+
+async def test_provider_cannot_close_a_debit(provider: httpx.AsyncClient) -> None:
+    payment = await create(provider)
+    await provider.post(payment["url"], params={"card": "debit"})
+
+    assert (await provider.post(f"/payments/{payment['id']}/close")).status_code == 400
+
+
+async def test_provider_replays_a_refund_that_has_failed(provider: httpx.AsyncClient) -> None:
+    payment = await create(provider)
+    path, key = f"/payments/{payment['id']}", {"Idempotency-Key": "refund"}
+    await provider.post(payment["url"], params={"card": "lost"})
+    await provider.post(f"{path}/refund", headers=key)
+    await provider.post(f"/bank/{payment['id']}?fails=true")
+
+    replayed = (await provider.post(f"{path}/refund", headers=key)).json()
+    current = (await provider.get(path)).json()
+
+    assert (replayed["status"], current["status"], current["refunds"]) == ("refunded", "paid", 1)

@@ -1,8 +1,10 @@
 package payment;
 
+import static trypact.client.Action.messageAction;
 import static trypact.client.Action.sagaAction;
 import static trypact.client.Action.tccAction;
 
+import trypact.client.MessageAction;
 import trypact.client.SagaAction;
 import trypact.client.TccAction;
 import trypact.client.Topic;
@@ -15,4 +17,7 @@ interface Shop {
   TccAction<Order, Void> PLACE = tccAction("shop.place", Order.class);
   SagaAction<Order, Page> PAY = sagaAction("shop.pay", Order.class, Page.class);
   Topic<Paid> PAID = new Topic<>("order.paid", Paid.class);
+
+  /** Replaces a failed refund. Its payload is the id of the payment. */
+  MessageAction<String> REFUND_AGAIN = messageAction("shop.refund_again", String.class);
 }

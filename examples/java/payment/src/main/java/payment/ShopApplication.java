@@ -3,10 +3,12 @@ package payment;
 import static payment.Shop.HOLD;
 import static payment.Shop.PAY;
 import static payment.Shop.PLACE;
+import static payment.Shop.REFUND_AGAIN;
 
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.context.annotation.Bean;
+import trypact.participant.RateLimit;
 import trypact.spring.ParticipantConfigurer;
 
 /**
@@ -25,6 +27,10 @@ public class ShopApplication {
       shop.tcc(HOLD, actions::hold, actions::sell, actions::release);
       shop.tcc(PLACE, actions::insertOrder, actions::markPaid, actions::markCancelled);
       shop.external().saga(PAY, payments::pay, payments::closeOrRefund);
+      shop.external().message(REFUND_AGAIN, payments::refundAgain);
+      // A fifth below a provider's 100 requests a second. A Cancel sends up to three requests.
+      RateLimit rate = RateLimit.of("provider", 80).requests(3);
+      shop.rateLimit(PAY, rate).rateLimit(REFUND_AGAIN, rate);
     };
   }
 }

@@ -1,6 +1,7 @@
 package payment;
 
 import static payment.Shop.PAY;
+import static payment.Shop.REFUND_AGAIN;
 
 import java.util.Map;
 import org.springframework.http.HttpStatus;
@@ -12,7 +13,11 @@ import trypact.client.Client;
 
 @RestController
 class WebhookController {
-  record Event(Map<String, String> metadata) {}
+  record Event(String id, String type, String refund, Map<String, String> metadata) {
+    boolean isFailedRefund() {
+      return "refund.failed".equals(type) && id != null && id.matches("\\w{1,64}");
+    }
+  }
 
   private final Client client;
 
@@ -20,11 +25,17 @@ class WebhookController {
     this.client = client;
   }
 
-  /** A forged event is harmless, because only the Try reads the payment's status. */
+  /** A forged event is harmless, because only the handlers read the payment's status. */
   @PostMapping("/webhook")
   @ResponseStatus(HttpStatus.NO_CONTENT)
   void webhook(@RequestBody Event event) {
     if (event.metadata() != null && event.metadata().get("xid") != null) {
+      if (event.isFailedRefund()) {
+        client
+            .transaction("refund")
+            .key("refund", event.refund())
+            .start(REFUND_AGAIN.with(event.id()));
+      }
       PAY.wake(client, event.metadata().get("xid"));
     }
   }

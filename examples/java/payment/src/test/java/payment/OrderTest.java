@@ -102,7 +102,7 @@ class OrderTest {
   }
 
   Payment payment() {
-    return new Payment("pi_1", paymentStatus, "/pay/pi_1");
+    return new Payment("pi_1", paymentStatus, "/pay/pi_1", 0);
   }
 
   void placeOrder() {
