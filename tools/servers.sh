@@ -110,10 +110,10 @@ if ! cmp -s "$pom" "$kafka/pom.xml" && command -v mvn >/dev/null; then
     mv "$kafka.new" "$kafka"
 fi
 
-# Installs a linter for Go in the cache, unless the cache has this version, built by this Go. A
-# linter cannot read the code of a later Go. If it cannot be built, its test names this script.
-install_go_linter() {
-    local program="$1" package="$2" version="$3" folder="$cache/go-linters/bin" go built
+# Builds a Go program in a folder of the cache, unless that has this version, built by this Go. A
+# linter cannot read the code of a later Go. If a build fails, its test names this script.
+install_from_go() {
+    local folder="$cache/$1/bin" program="$2" package="$3" version="$4" go built
     go="$(PATH="$PATH:/usr/local/go/bin" command -v go)" || return 0
     built="$("$go" version -m "$folder/$program" 2>/dev/null || true)"
     if [[ $built != *": $("$go" env GOVERSION)"$'\n'*$'\t'"$version"$'\t'* ]]; then
@@ -122,8 +122,11 @@ install_go_linter() {
     fi
 }
 
-install_go_linter staticcheck honnef.co/go/tools/cmd/staticcheck v0.8.2
-install_go_linter revive github.com/mgechev/revive v1.18.0
+install_from_go go-linters staticcheck honnef.co/go/tools/cmd/staticcheck v0.8.2
+install_from_go go-linters revive github.com/mgechev/revive v1.18.0
+if [ "${1:-}" = --soak ]; then
+    install_from_go stripe-mock stripe-mock github.com/stripe/stripe-mock v0.208.0
+fi
 
 # Builds Vitess, which takes about seven minutes of CPU. `go install PROGRAM@VERSION` rejects its
 # go.mod for an `exclude` directive, so the programs are tools of an empty module that repeats it.

@@ -54,6 +54,13 @@ PROGRAMS = {
         is_for_soak=True,
         advice="install Go 1.27 and micromamba, and run tools/servers.sh --soak",
     ),
+    "stripe_mock": Program(
+        ("stripe-mock",),
+        "",
+        f"{CACHE}/stripe-mock/bin",
+        is_for_soak=True,
+        advice="install Go, and run tools/servers.sh --soak",
+    ),
     "redis": Program(("redis-server",), "redis-server"),
     "mongodb": Program(("mongod", "mongos"), "", f"{CACHE}/mongodb/bin", advice=_FROM_CONDA),
     "nats": Program(("nats-server",), "nats-server"),
