@@ -12,6 +12,9 @@ from trypact_coordinator.core.transaction import NEVER
 
 def aged(draft: Draft, event: Aged) -> None:
     """Move every instant of a transaction, its branches and its timeline by the same duration."""
+    # The runtime counts the age of a closed transaction, which would otherwise age twice.
+    if not draft.tx.is_open:
+        return
     draft.tx = _earlier(draft.current(), event.by_us)
     draft.branches = list(draft.tx.branches)
     draft.write_forced()

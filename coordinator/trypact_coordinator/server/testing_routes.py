@@ -67,7 +67,7 @@ class TestingRoutes:
         if not re.fullmatch("[0-9]{1,12}", ms) or int(ms) > _ADVANCE_MS_MAX:
             why = f"ms must be a number of milliseconds from 0 to 3 years, got {ms!r:.40}\n"
             return PlainTextResponse(why, 400)
-        await coordinator.advance(int(ms) * MILLISECOND, self._flush)
+        await coordinator.aging.advance(int(ms) * MILLISECOND, self._flush)
         return Response(status_code=204)
 
     async def _flush(self) -> bool:

@@ -114,6 +114,23 @@ async def test_advance_expires_an_unpaid_order_only_at_its_deadline(shop):
     assert shop.calls["unpaid", "hold", "cancel"] == 1
 
 
+async def test_advance_applies_the_retention_from_the_close_of_each_order(shop):
+    await shop.order("older", 30, HOLD, until="settled")
+    await shop.advance(6 * DAY_MS)
+    await shop.order("newer", 30, HOLD, until="settled")
+
+    async def kept():
+        orders = [await shop.get(xid) for xid in ("older", "newer")]
+        return [(order.get("decision"), len(order.get("branches", ()))) for order in orders]
+
+    await shop.advance(DAY_MS - MINUTE_MS)
+    assert await kept() == [("confirm", 1), ("confirm", 1)]
+    await shop.advance(2 * MINUTE_MS)
+    assert await kept() == [("confirm", 0), ("confirm", 1)]
+    await shop.advance(90 * DAY_MS)
+    assert await kept() == [(None, 0), ("confirm", 0)]
+
+
 async def test_advance_polls_a_paid_order_whose_webhook_is_lost(shop):
     await shop.order("lost", 30, HOLD, PAY, until="pending")
     shop.paid.add("lost")

@@ -221,3 +221,22 @@ async def test_stand_in_counts_no_returned_refusal_as_a_success():
             await env.execute("order", [tcc("shop.hold")])
 
     assert hold.of("try") == []
+
+
+async def test_advance_applies_the_retention_but_keeps_the_history():
+    pay = SagaAction("bank.pay", request=int, result=str)
+    async with Environment([StandIn(pay, lambda cents: "pay_1")]) as env:
+        await env.execute("order", [saga(pay, 500)], xid="order-1")
+
+        await env.advance(days=7, minutes=-1)
+        assert (await env.get("order-1")).result(pay) == "pay_1"
+        await env.advance(minutes=2)
+        outcome = await env.get("order-1")
+        assert (outcome.confirmed, outcome.branches) == (True, ())
+        await env.advance(days=90)
+        await env.restart()
+        with pytest.raises(errors.UnknownTransaction):
+            await env.get("order-1")
+
+        assert (await env.execute("order", [saga(pay, 500)], xid="order-2")).confirmed
+        assert [tx.xid for tx in env.transactions()] == ["order-1", "order-2"]
