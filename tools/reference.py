@@ -39,6 +39,8 @@ LIMIT_DESCRIPTIONS = {
     "TRANSACTION_BYTES_MAX": "All payloads of one transaction together",
     "REQUEST_FIELDS_MAX": "The fields and list items of one request, except those in its payloads",
     "SHARED_RESULTS_MAX": "The results of earlier steps that one branch receives",
+    "CONFIRM_RESULTS_BYTES_MAX": "All shared results that a Confirm receives, with about 100 bytes "
+    "for each branch that follows it",
     "CALL_BYTES_MAX": "The body of a call to a Python participant over HTTP",
     "CALL_BODY_MS_MAX": "The time in which that body must arrive at an ASGI application",
     "RESULT_BYTES_MAX": "The result of a Try or Deliver",

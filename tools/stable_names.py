@@ -22,7 +22,7 @@ CREATED_BY_THE_SDK = {
     "AsyncPendingCompleter", "Branch", "Call", "CaseResult", "Fence", "JoinedTransaction",
     "Outcome", "OutgoingCall", "ParticipantServer", "PendingCompleter", "Report", "Script",
     "SyncEnvironment", "SyncJoinedTransaction", "SyncTransaction", "Transaction",
-    "UnreadableMessage",
+    "ExternalSteps", "UnreadableMessage",
 }  # fmt: skip
 # The code builds these names from parts, so a search does not find them.
 COMPOSED_VARIABLES = {

@@ -1,4 +1,4 @@
-"""A branch receives the shared results of the branches in its `after`."""
+"""A branch receives the shared results of the branches in its `after`, and a Confirm more."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 import trypact
 from sqlalchemy import Connection
-from trypact import errors, message, saga
+from trypact import errors, message, saga, tcc
 from trypact._protocol.limits import RESULT_BYTES_MAX, SHARED_RESULTS_MAX
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.outbox import BranchPublisher, transaction_message
-from trypact.testing import Environment, NotConformant, conformance
+from trypact.testing import Environment, NotConformant, StandIn, conformance
 
 from tests.support.world import World
 
@@ -39,6 +39,10 @@ class Agency:
         @self.participant.saga("step")
         class Step:
             try_ = cancel = staticmethod(record)
+
+        @self.participant.tcc("place")
+        class Place:
+            try_ = confirm = cancel = staticmethod(record)
 
         self.participant.message("mail")(record)
 
@@ -68,6 +72,72 @@ async def test_step_receives_only_shared_results_of_its_after(agency: Agency) ->
     assert (call.result_of("flight", Booking), call.result_of("empty")) == (Booking(7), None)
     with pytest.raises(errors.ParticipantError, match="needs share_result"):
         call.result_of("private")
+
+
+async def test_confirm_receives_the_results_of_its_followers_up_to_the_pivot(agency: Agency):
+    steps = [
+        tcc("agency.place"),
+        shared("coupon", 1, "place"),
+        shared("indirect", 2, "coupon"),
+        saga("agency.step", "secret", id="private", after=["place"]),
+        saga(
+            "agency.step",
+            3,
+            id="pay",
+            after=["place", "indirect", "private"],
+            pivot=True,
+            share_result=True,
+        ),
+        shared("ship", 4, "place", "pay"),
+    ]
+    async with Environment([agency.participant]) as env:
+        # The Confirm that arrives is a retry, which another coordinator sends after "ship".
+        env.faults("agency.place", "confirm").hang()
+        await env.execute("order", steps, wait_until="decided")
+        await env.advance(seconds=1)
+        assert "try ship" in agency.calls
+        assert "confirm place" not in agency.calls
+        await env.restart()
+        await env.run_until_idle()
+
+    assert agency.calls["try place"].shared_results == {}
+    assert agency.calls["confirm place"].shared_results == {"coupon": b"1", "pay": b"3"}
+
+
+async def test_cancel_receives_no_results_of_its_followers(agency: Agency):
+    steps = [tcc("agency.place"), shared("pay", 1, "place"), shared("check", "refuse", "pay")]
+    async with Environment([agency.participant]) as env:
+        with pytest.raises(trypact.TransactionCancelled):
+            await env.execute("order", steps)
+        await env.run_until_idle()
+
+    assert not agency.calls["cancel place"].has_result_of("pay")
+
+
+async def test_typed_action_finds_its_result_whatever_the_ids_are(agency: Agency):
+    place = trypact.TccAction("agency.place", request=Booking, result=Booking)
+    step = trypact.SagaAction("agency.step", request=Booking, result=Booking)
+    other = trypact.SagaAction("bank.step", request=Booking, result=Booking)
+    steps = [
+        tcc(place, Booking(1)),
+        saga(other, Booking(2), after=[place], share_result=True),
+        saga(step, Booking(3), after=[place], share_result=True),
+        saga(step, Booking(4), share_result=True),
+        message("agency.mail", after=[step]),
+    ]
+    async with Environment([agency.participant, StandIn(other, lambda booking: booking)]) as env:
+        await env.execute("order", steps)
+        await env.run_until_idle()
+
+    confirm, mail = agency.calls["confirm place"], agency.calls["deliver mail"]
+    assert (confirm.result_of(other), confirm.result_of(step)) == (Booking(2), Booking(3))
+    assert (mail.has_result_of(step), mail.has_result_of(other)) == (True, False)
+    with pytest.raises(errors.ParticipantError, match="one of the ids 'step-2', 'step-3'"):
+        mail.result_of(step)
+    assert agency.calls["try place"].try_result(place) is None
+    assert confirm.try_result(place) == Booking(1)
+    with pytest.raises(errors.ParticipantError, match=r"cannot take agency\.step"):
+        confirm.try_result(step)
 
 
 async def test_cancel_receives_the_results_of_its_try_after_a_crash(agency: Agency) -> None:

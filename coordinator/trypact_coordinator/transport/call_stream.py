@@ -75,8 +75,8 @@ class CallStream:
         times_out_at = now + call.timeout_ms / 1000
         pending = self._pending[key] = (call, done, times_out_at)
         size_bytes = len(branch.payload) + (METADATA_BYTES_MAX if call.metadata else 0)
-        for _, result in call.shared_results:
-            size_bytes += len(result)
+        for branch_id, action, result in call.shared_results:
+            size_bytes += 2 * len(branch_id) + len(action) + len(result or b"")
         self._send_buffer.put(pending, size_bytes + _CALL_BYTES)
         if times_out_at < self._earliest_timeout_at:
             self._set_timer(times_out_at)

@@ -105,6 +105,26 @@ class BranchCall(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class SharedActionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class Replay(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -153,6 +173,7 @@ class BranchCall(_message.Message):
     SLOW_COMMIT_MS_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     KEY_PREFIX_FIELD_NUMBER: _builtins.int
+    SHARED_ACTIONS_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     branch_id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
@@ -216,7 +237,15 @@ class BranchCall(_message.Message):
     @_builtins.property
     def shared_results(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """By branch id: the results of the branches in `after` that have `share_result`, and whose Try
-        has answered OK.
+        has answered OK. A Confirm also has those of the branches that name its branch in `after`,
+        except steps after a pivot.
+        """
+
+    @_builtins.property
+    def shared_actions(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By branch id: the action of each branch that shares its result with this call. If
+        `shared_results` lacks one of these ids, that result did not fit into the call, and a handler
+        that reads it must fail. Empty from a coordinator before 0.10.0.
         """
 
     def __init__(
@@ -243,10 +272,11 @@ class BranchCall(_message.Message):
         slow_commit_ms: _builtins.int = ...,
         cause: _builtins.str = ...,
         key_prefix: _builtins.str = ...,
+        shared_actions: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replay", b"replay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "cause", b"cause", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "key_prefix", b"key_prefix", "kind", b"kind", "metadata", b"metadata", "no_cancel", b"no_cancel", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "shared_results", b"shared_results", "slow_commit", b"slow_commit", "slow_commit_ms", b"slow_commit_ms", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "cause", b"cause", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "key_prefix", b"key_prefix", "kind", b"kind", "metadata", b"metadata", "no_cancel", b"no_cancel", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "shared_actions", b"shared_actions", "shared_results", b"shared_results", "slow_commit", b"slow_commit", "slow_commit_ms", b"slow_commit_ms", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

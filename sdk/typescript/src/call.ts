@@ -78,8 +78,10 @@ export interface Call<P> extends Key {
    */
   tryResult<R = unknown>(parse?: (result: any) => R): Promise<R>;
   /**
-   * Returns the result of an earlier step, which `parse` checks and converts. All calls of a branch
-   * receive the same results. Throws if the result is missing.
+   * Returns the shared result of another branch, which `parse` checks and converts. Each call has
+   * the results of the branches in its `after`. A Confirm also has those of the branches that name
+   * it in theirs, such as the payment of an order, except the steps after a pivot. Throws if the
+   * result is missing.
    */
   resultOf<R = unknown>(branchId: string, parse?: (result: any) => R): R;
   /** Whether the call has a step's result. After a Cancel, a message lacks that of a failed one. */
@@ -147,6 +149,7 @@ interface WireFields {
 
 interface WireCall extends WireFields {
   shared_results?: { branch_id: string; result: string }[];
+  omitted_results?: { branch_id: string }[];
   metadata: Record<string, string>;
   payload: unknown;
 }
@@ -173,7 +176,8 @@ export class CallRequest {
 
   /** Throws if the body is not a JSON object. */
   constructor(body: string, traceparent: string | undefined) {
-    const { shared_results = [], metadata, payload, ...fields } = parse(body) as WireCall;
+    const wire = parse(body) as WireCall;
+    const { shared_results = [], omitted_results = [], metadata, payload, ...fields } = wire;
     this.#fields = fields;
     this.#body = body;
     this.isForFence = FOR_FENCE.some((name) => name === fields.operation);
@@ -183,8 +187,10 @@ export class CallRequest {
     this.hasNoCancel = fields.no_cancel === true;
     this.isOrdinary = !["replay", "rehearsal", "slow_commit"].some((name) => name in fields);
     this.canDecide = this.isOrdinary && fields.follows_pivot !== true;
-    const results = new Map(shared_results.map((shared) => [shared.branch_id, shared.result]));
-    this.documents = [body, ...results.values()];
+    const results: SharedResults = new Map();
+    for (const { branch_id, result } of shared_results) results.set(branch_id, result);
+    for (const { branch_id } of omitted_results) results.set(branch_id, null);
+    this.documents = [body, ...shared_results.map((shared) => shared.result)];
     this.call = {
       xid: fields.xid,
       branchId: fields.branch_id,
@@ -253,11 +259,20 @@ export class CallRequest {
   }
 }
 
-function sharedResult(results: Map<string, string>, branchId: string, ownId: string): unknown {
+/** The JSON of each shared result by branch id, or null if the call could not carry it. */
+type SharedResults = Map<string, string | null>;
+
+function sharedResult(results: SharedResults, branchId: string, ownId: string): unknown {
   const result = results.get(branchId);
+  if (result === null) {
+    throw new Error(
+      `the result of "${branchId}" was omitted from this call, because the shared results are ` +
+        "too large together, or because it is not JSON; share a smaller JSON result",
+    );
+  }
   if (result !== undefined) return parse(result);
   throw new Error(
     `the call has not received a result of "${branchId}"; that branch needs shareResult, a ` +
-      `place in the \`after\` of "${ownId}", and a successful Try with a result in JSON`,
+      `successful Try, and a place in the \`after\` of "${ownId}", or for a Confirm the reverse`,
   );
 }

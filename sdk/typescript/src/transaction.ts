@@ -60,7 +60,10 @@ export interface Branch {
   attempts?: number;
   /** The time after which a failing Try or notice is given up. A pending answer restarts it. */
   retryForMs?: number;
-  /** Passes the result of the Try to the branches that name this one in `after`. */
+  /**
+   * Passes the result of the Try to the branches that name this one in `after`, and to the Confirms
+   * of the branches in its own `after`.
+   */
   shareResult?: boolean;
 }
 

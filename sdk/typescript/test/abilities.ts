@@ -144,6 +144,7 @@ async function storeResult(db: any, { xid, operation, payload, tryResult }: Call
 }
 
 async function read(db: any, call: Call<string[]>) {
+  if (call.branchId === "order" && call.operation === "try") return;
   for (const step of call.payload) {
     if (call.decision === "cancel" && !call.hasResultOf(step)) continue;
     const row = call.resultOf(step, (json) => [

@@ -61,6 +61,7 @@ def validate(document: Any, name: str, value: object) -> None:
         "slow_commit",
         "slow_commit_ms",
         "shared_results",
+        "omitted_results",
         "tried",
         "no_cancel",
         "follows_pivot",

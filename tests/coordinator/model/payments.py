@@ -207,7 +207,7 @@ class PaymentModel:
     # ------------------------------------------------------------ invariants
 
     def _check_step(self, order: Order, result: StepResult) -> None:
-        if any(PAGE in dict(call.shared_results).values() for call in result.calls):
+        if any(each.result == PAGE for call in result.calls for each in call.shared_results):
             raise Violation("provisional: a later branch has received the payment page")
         tx = result.transaction
         if order.durable.decided or not tx.decided:

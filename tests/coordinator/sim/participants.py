@@ -160,7 +160,8 @@ class Site:
     # ------------------------------------------------------------ the handlers
 
     def _run_handler(self, key: Key, call: Call) -> HandlerResult:
-        self.oracle.on_shared_results(key, call.shared_results)
+        earlier = tuple(each for each in call.shared_results if each.branch_id in call.branch.after)
+        self.oracle.on_shared_results(key, earlier)
         if call.operation is Operation.TRY:
             return self._try(key, call)
         self.in_review.discard(key)

@@ -49,7 +49,9 @@ class PaymentOracle(Oracle):
         self.faults_ended_at = NEVER
 
     def on_shared_results(self, key: Key, results: Any) -> None:
-        self.check(PAGE not in dict(results).values(), "provisional", f"{key} has got the page")
+        self.check(
+            all(each.result != PAGE for each in results), "provisional", f"{key} has got the page"
+        )
         super().on_shared_results(key, results)
 
     def on_wake(self, xid: str) -> None:

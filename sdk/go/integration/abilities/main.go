@@ -173,6 +173,9 @@ type booking struct {
 }
 
 func read(tx *sql.Tx, call trypact.Call[[]string]) (any, error) {
+	if call.BranchID == "order" && call.Operation == trypact.OperationTry {
+		return nil, nil
+	}
 	for _, step := range call.Payload {
 		var b booking
 		err := call.ResultOf(step, &b)

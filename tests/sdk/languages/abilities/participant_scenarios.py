@@ -1,7 +1,7 @@
 """The fixtures and steps that the scenarios of participants share, and the cases of each one."""
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -119,8 +119,10 @@ async def cancel(client: trypact.Client, action: str, payload: object, **options
     return await closed(client, xid)
 
 
-def echo(step: str, result: str = BOOKING, *, is_shared: bool = True) -> trypact.Branch:
-    return saga("python.echo", result.encode(), id=step, share_result=is_shared)
+def echo(
+    step: str, result: str = BOOKING, *, is_shared: bool = True, after: Sequence[str] = ()
+) -> trypact.Branch:
+    return saga("python.echo", result.encode(), id=step, after=after, share_result=is_shared)
 
 
 def check_received(library: Participants, xid: str, steps: list[str], *operations: str) -> None:

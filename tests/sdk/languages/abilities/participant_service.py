@@ -132,8 +132,10 @@ def store_result(call: Call[Any], connection: sa.Connection) -> object:
 
 
 def read(call: Call[list[str]], connection: sa.Connection) -> None:
+    if (call.branch_id, call.operation) == ("order", "try"):
+        return
     for step in call.request:
-        if call.decision == "cancel" and step not in call.shared_results:
+        if call.decision == "cancel" and not call.has_result_of(step):
             continue
         booking = call.result_of(step, Booking)
         values = (booking.amount, booking.id, booking.text.encode().hex())

@@ -19,6 +19,7 @@ Each service has the same handlers for all kinds of these actions:
   client to `python.echo`.
 * `library.read` inserts the results of the steps that its payload lists into `received`. A message
   after a Cancel skips the missing ones. Its call timeout is 2 s.
+  A branch with the id `order` reads nothing in its Try.
 * `library.initiate` runs `python.echo` and `library.read` with the library's client, as the
   transactions `one-shot` and `interactive`. Python does not have it.
 * `bank.debit` inserts into `effects` of the database that the metadata `tenant` names.

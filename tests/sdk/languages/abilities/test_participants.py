@@ -462,6 +462,30 @@ async def test_participant_reads_the_largest_call(
     check_received(library, xid, STEPS, "try", "confirm")
 
 
+@ability("results of later steps in a Confirm")
+@pytest.mark.usefixtures("python")
+async def test_confirm_reads_the_results_of_its_followers_that_fit(
+    library: Participants, client: trypact.Client
+) -> None:
+    start = f'{{{FIELDS},"padding":"'
+    large = start + '\\"' * ((RESULT_BYTES_MAX - len(start) - 2) // 2) + '"}'
+    seats = [f"seat-{number}" for number in range(SHARED_RESULTS_MAX + 2)]
+    results = {**dict.fromkeys(seats, large), "pay": BOOKING}
+
+    def order(*read: str) -> list[trypact.Branch]:
+        payload = json.dumps(read).encode().ljust(PAYLOAD_BYTES_MAX)
+        followers = [echo(step, result, after=["order"]) for step, result in results.items()]
+        return [tcc(READ, payload, id="order"), *followers]
+
+    fitting = [*seats[:SHARED_RESULTS_MAX], "pay"]
+    check_received(library, await run(client, *order(*fitting)), fitting, "confirm")
+    await run(client, *order())
+
+    stuck = await client.execute("order", order(seats[-1]), wait_until="decided")
+    await until(lambda: "was omitted from this call" in library.service.process.output)
+    check_received(library, stuck.xid, [])
+
+
 @ability("a result that is too large fails its Try with the reason")
 async def test_oversized_result_fails_a_try_but_does_not_block_a_step_after_the_pivot(
     library: Participants, client: trypact.Client

@@ -234,6 +234,9 @@ public final class Abilities {
   }
 
   private static Call.Accepted read(Call<String[]> call) throws Exception {
+    if (call.branchId().equals("order") && call.operation() == Operation.TRY) {
+      return call.ok();
+    }
     for (String step : call.payload()) {
       if (call.decision() == Decision.CANCEL && !call.hasResultOf(step)) {
         continue;

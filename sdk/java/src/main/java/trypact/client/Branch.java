@@ -112,7 +112,10 @@ public final class Branch {
     return with(copy -> copy.put("pivot", true));
   }
 
-  /** Passes the result of the Try to the branches that name this one in {@link #after}. */
+  /**
+   * Passes the result of the Try to the branches that name this one in {@link #after}, and to the
+   * Confirms of the branches that it names there.
+   */
   public Branch shareResult() {
     return with(copy -> copy.put("share_result", true));
   }

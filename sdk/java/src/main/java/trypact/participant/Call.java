@@ -183,21 +183,29 @@ public final class Call<P> {
   }
 
   /**
-   * Returns the result of an earlier step, which is the same in all calls of this branch.
+   * Returns the shared result of another branch. Each call has the results of the branches in its
+   * {@code after}. A Confirm also has those of the branches that name it in theirs, such as the
+   * payment of an order, except the steps after a pivot.
    *
    * <p>A result that is missing or does not fit the type fails the handler with an undeclared
    * {@link IOException}.
    */
   public <R> R resultOf(String branchId, Class<R> type) {
-    String result = sharedResult(branchId);
-    if (result == null) {
+    if (entry("omitted_results", branchId) != null) {
       String message =
-          "the call has not received a result of '%s'; that branch needs shareResult(), a place in"
-              + " the `after` of '%s', and a successful Try with a result in JSON";
+          "the result of '%s' was omitted from this call, because the shared results are too large"
+              + " together, or because it is not JSON; share a smaller JSON result";
+      throw undeclared(new IOException(message.formatted(branchId)));
+    }
+    JsonNode shared = entry("shared_results", branchId);
+    if (shared == null) {
+      String message =
+          "the call has not received a result of '%s'; that branch needs shareResult(), a"
+              + " successful Try, and a place in the `after` of '%s', or for a Confirm the reverse";
       throw undeclared(new IOException(message.formatted(branchId, branchId())));
     }
     try {
-      return payloads.read(result, type);
+      return payloads.read(shared.path("result").asText(), type);
     } catch (IOException error) {
       throw undeclared(error);
     }
@@ -215,13 +223,13 @@ public final class Call<P> {
 
   /** Whether the call has a step's result. After a Cancel, a message lacks that of a failed one. */
   public boolean hasResultOf(String branchId) {
-    return sharedResult(branchId) != null;
+    return entry("shared_results", branchId) != null || entry("omitted_results", branchId) != null;
   }
 
-  private String sharedResult(String branchId) {
-    for (JsonNode shared : request.field("shared_results")) {
+  private JsonNode entry(String field, String branchId) {
+    for (JsonNode shared : request.field(field)) {
       if (shared.path("branch_id").asText().equals(branchId)) {
-        return shared.path("result").asText();
+        return shared;
       }
     }
     return null;

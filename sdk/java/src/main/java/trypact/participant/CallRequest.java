@@ -33,7 +33,7 @@ final class CallRequest {
 
   // The routines do not read these, and a connection's character set may lack their characters.
   private static final List<String> NOT_FOR_ROUTINES =
-      List.of("metadata", "shared_results", "trace_parent");
+      List.of("metadata", "shared_results", "omitted_results", "trace_parent");
   private static final List<String> UNUSUAL_FIELDS = List.of("replay", "rehearsal", "slow_commit");
   private static final Set<String> FOR_FENCE =
       Set.of("inspect", "list_expired", "delete_expired", "skip");
