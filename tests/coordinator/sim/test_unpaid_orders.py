@@ -32,12 +32,12 @@ POLL = (Operation.TRY, "pay")
 PROVIDER_IS_DOWN = Unknown("the provider is down", Failure.HANDLER_FAILED)
 
 
-async def place(setup: Setup, timeout_s: int = 600) -> None:
+async def place(setup: Setup, timeout_s: int = 600, order: tuple[BranchSpec, ...] = ORDER) -> None:
     """Place the order "x", and let it leave memory. Its next poll is three seconds later."""
     setup.answers[POLL] = Pending(b"page")
     timeout_ms = timeout_s * 1000
-    spec = Spec("x", "order", timeout_ms, fingerprint("order", timeout_ms, ORDER))
-    await setup.coordinator.initiators.execute(spec, ORDER, WaitUntil.PENDING)
+    spec = Spec("x", "order", timeout_ms, fingerprint("order", timeout_ms, order))
+    await setup.coordinator.initiators.execute(spec, order, WaitUntil.PENDING)
     await asyncio.sleep(2)
     assert "x" not in setup.coordinator._driver
 
@@ -193,6 +193,49 @@ def test_withdrawal_waits_for_the_reservation_but_not_for_the_refund():
 
         assert [each.state.name for each in tx.branches] == ["CANCELLED", "CANCELLING", "CANCELLED"]
         assert seconds < 0.1
+
+    run_scenario(scene)
+
+
+@pytest.mark.parametrize(
+    ("first_refund", "wallet_state"),
+    [(Ok(), "CANCELLED"), (PROVIDER_IS_DOWN, "CANCELLED"), (Pending(), "TRIED")],
+)
+def test_withdrawal_waits_for_a_saga_step_unless_a_refund_delays_it(
+    first_refund: Answer, wallet_state: str
+):
+    order = (
+        BranchSpec("wallet", Kind.SAGA, "shop.do"),
+        BranchSpec("pay", Kind.SAGA, "shop.do", after=("wallet",)),
+    )
+
+    async def scene(setup: Setup) -> None:
+        await place(setup, order=order)
+        setup.answers[Operation.CANCEL, "pay"] = first_refund
+        withdrawing = asyncio.create_task(withdraw(setup))
+        await asyncio.sleep(0.005)
+        assert withdrawing.done() == (first_refund is not PROVIDER_IS_DOWN)
+        setup.answers[Operation.CANCEL, "pay"] = Ok()
+
+        tx, seconds = await withdrawing
+
+        assert (tx.branches[0].state.name, round(seconds)) == (wallet_state, 0)
+
+    run_scenario(scene)
+
+
+def test_withdrawal_waits_for_a_saga_step_beside_a_pending_refund():
+    order = (BranchSpec("wallet", Kind.SAGA, "shop.do"), BranchSpec("pay", Kind.SAGA, "shop.do"))
+
+    async def scene(setup: Setup) -> None:
+        await place(setup, order=order)
+        setup.answers[Operation.CANCEL, "pay"] = Pending()
+        setup.coordinator._driver._policy.action_timeouts_ms["shop.do"] = 60_000
+        setup.hanging.add((Operation.CANCEL, "wallet"))
+
+        _, seconds = await withdraw(setup, timeout_s=2)
+
+        assert round(seconds) == 1
 
     run_scenario(scene)
 
