@@ -22,6 +22,8 @@ def own_xid(number: int, buyer: Annotated[int, Header()]) -> str:
 
 
 OwnXid = Annotated[str, Depends(own_xid)]
+# Stripe's library raises TypeError for a signature that is not ASCII.
+Signature = Annotated[str, Header(pattern="^[ -~]*$")]
 
 
 @app.put("/orders/{number}")
@@ -38,7 +40,7 @@ def withdraw(xid: OwnXid) -> None:
 
 
 @app.post("/webhook", status_code=204)
-async def webhook(request: Request, stripe_signature: Annotated[str, Header()] = "") -> None:
+async def webhook(request: Request, stripe_signature: Signature = "") -> None:
     try:
         # The signature covers the exact bytes of the body.
         await run_in_threadpool(stripe_step.webhook, await request.body(), stripe_signature)

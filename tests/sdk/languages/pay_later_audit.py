@@ -51,7 +51,7 @@ class Audit:
                     await self._shop.start(victim)
                 else:
                     await asyncio.to_thread(victim.kill)
-                    await asyncio.to_thread(victim.start)
+                    victim.start()  # A server ends with the thread that has started it.
 
     async def _keep_buying(self, killing: asyncio.Task[None]) -> None:
         # The first order of each buyer is certain to need a refund.

@@ -354,7 +354,7 @@ def test_stripe_example_rejects_an_event_without_its_signature(tmp_path: Path) -
         for content, signature in forgeries:
             headers = {"Stripe-Signature": signature}
             response = checkout.http.post("/webhook", content=content, headers=headers)
-            assert response.status_code == 400
+            assert response.is_client_error
 
         assert not checkout.env.transactions()
 
