@@ -48,6 +48,8 @@ CASES = [
         *("TRIED", COORDINATOR_HEADER + b"\xff7", f"\x1f{VALUES}"),
         *(b"\xff7", "", {"expires_at": EXPIRY, "coordinator_clock": True, **WITH_VALUES}),
     ),
+    ("CANCELLED", HEADER, "skipped: TRIED", b"", "", {"skipped_from": "TRIED"}),
+    ("CONFIRMED", HEADER, "", b"", "", None),
     ("CANCEL_PENDING", HEADER + b"7", "", b"7", "", None),
     ("CONFIRMED", COORDINATOR_HEADER + b"7", f"\x1f{VALUES}", b"7", "", None),
     # An earlier status has left these reasons behind.

@@ -154,6 +154,13 @@ class _FenceConversion(Conversion):
 
 
 def _convert_in_python(connection: SqlConnection, table: str, after: str, last: str) -> None:
+    in_range = {"after": after, "last": last}
+    # A finished row only loses its header, which is ten times faster in SQL.
+    remove_headers = text(
+        f"UPDATE {table} SET result = SUBSTR(result, 26), reason = ''"
+        f" WHERE xid > :after AND xid <= :last AND status IN {_FINISHED} AND {_HAS_HEADER}"
+        " AND reason NOT LIKE 'skipped: %'"
+    )
     select_rows = text(
         f"SELECT xid, branch_id, action, unconverted_kind, status, result, reason FROM {table}"
         " WHERE xid > :after AND xid <= :last AND details IS NULL"
@@ -168,7 +175,8 @@ def _convert_in_python(connection: SqlConnection, table: str, after: str, last: 
         found = connection.execute(select_result, {"xid": key[0], "branch_id": key[1]}).rows
         return bytes(found[0][0]) if found else b""
 
-    for values in connection.execute(select_rows, {"after": after, "last": last}).rows:
+    connection.execute(remove_headers, in_range)
+    for values in connection.execute(select_rows, in_range).rows:
         former = dict(zip(_FORMER_COLUMNS, values, strict=True))
         connection.execute(update, former | converted(former, result_of)._asdict())
 
