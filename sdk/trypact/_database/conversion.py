@@ -19,13 +19,13 @@ from importlib.util import find_spec
 from textwrap import indent
 from typing import TYPE_CHECKING, Any
 
-lazy from sqlalchemy import text
+lazy from sqlalchemy import MetaData, Table, text
 
 from trypact.errors import WrongTable
 lazy from trypact._database.compiled import table_name
 
 if TYPE_CHECKING:
-    from sqlalchemy import Table
+    from sqlalchemy import Column
 
     from trypact._database.connection import SqlConnection
 
@@ -35,6 +35,8 @@ TIDIED_ROWS = 100_000
 # The entry for a conversion in the `info` of its renamed column. Alembic would copy the `info` of a
 # table into the source of a migration.
 _INFO = "trypact_conversion"
+# The entry in the same place for the conversions of all tables that may share the database.
+_NEIGHBOURS_INFO = "trypact_neighbours"
 
 
 class Conversion(ABC):
@@ -90,11 +92,14 @@ class UnconvertedTable(WrongTable):
         self.args = (message,)
 
 
-def convertible(table: Table, conversion: Conversion) -> Table:
+def convertible(table: Table, conversion: Conversion, neighbours: Sequence[Conversion]) -> Table:
     """Tell `create_tables` how an earlier form of a table is converted; return the table."""
-    (renamed,) = (column for column in table.c if column.name == conversion.new_column)
-    renamed.info[_INFO] = conversion
+    _renamed(table, conversion).info.update({_INFO: conversion, _NEIGHBOURS_INFO: neighbours})
     return table
+
+
+def _renamed(table: Table, conversion: Conversion) -> Column[Any]:
+    return next(column for column in table.c if column.name == conversion.new_column)
 
 
 def extend_alembic() -> None:
@@ -119,16 +124,26 @@ def columns_after_startup(
 ) -> Collection[str]:
     """Convert a table if that needs no explicit step, and return its columns.
 
-    Raises UnconvertedTable for a server's table with rows, which instances of 0.9.0 may be using.
+    On a server, raises UnconvertedTable if this table or another one of 0.9.0 has rows. Instances
+    of that release may be using the database, and would fail if only an empty table was converted.
     """
     conversion = conversion_of(table)
     if not (conversion and conversion.is_due(present)):
         return present
-    name = table_name(table, connection.dialect, connection.schemas)
-    if connection.backend.has_server and connection.send(f"SELECT 1 FROM {name} LIMIT 1").rows:
-        raise UnconvertedTable(table.name, conversion.new_column)
+    if connection.backend.has_server:
+        _reject_earlier_rows(connection, table, conversion)
+        for other in _renamed(table, conversion).info[_NEIGHBOURS_INFO]:
+            neighbour = Table(other.default_name, MetaData(), schema=table.schema)
+            _reject_earlier_rows(connection, neighbour, other)
     convert(connection, table, conversion)
     return _columns(connection, table)
+
+
+def _reject_earlier_rows(connection: SqlConnection, table: Table, conversion: Conversion) -> None:
+    name = table_name(table, connection.dialect, connection.schemas)
+    is_due = conversion.is_due(_columns(connection, table))
+    if is_due and connection.send(f"SELECT 1 FROM {name} LIMIT 1").rows:
+        raise UnconvertedTable(table.name, conversion.new_column)
 
 
 def convert(connection: SqlConnection, table: Table, conversion: Conversion) -> None:

@@ -28,6 +28,7 @@ from trypact._database.dialects import backend_of
 from trypact._database.dialects.mysql import BYTES, TABLE_OPTIONS, by_primary_key
 from trypact._database.schema import keep_private
 from trypact.fence._conversion.messages import INBOX
+from trypact.fence._conversion.tables import CONVERSIONS
 from trypact.outbox._message import (
     GROUP_BYTES_MAX,
     ID_BYTES_MAX,
@@ -108,7 +109,7 @@ def inbox_table(metadata: MetaData, name: str = "trypact_inbox") -> Table:
     Index(f"{name}_due", table.c.due_at)
     order_in_key = ("message_key", "group_name", "source", "written_at", "created_at")
     Index(f"{name}_key", *table.c[order_in_key])
-    return keep_private(convertible(table, INBOX))
+    return keep_private(convertible(table, INBOX, CONVERSIONS))
 
 
 class Statements:

@@ -81,6 +81,19 @@ def assert_converted(engine):
     assert states == [InboxState.DEAD, InboxState.PROCESSING]
 
 
+@pytest.mark.parametrize("engine", ["postgres", "mariadb", "mysql"], indirect=True)
+def test_empty_table_stays_usable_for_old_instances_while_another_has_rows(engine):
+    create_tables(engine)
+    make_former(engine)
+    with engine.begin() as connection:
+        connection.execute(text("DELETE FROM trypact_outbox"))
+
+    with engine.begin() as connection:
+        with pytest.raises(WrongTable, match="the table trypact_inbox has rows"):
+            Outbox().create_tables(connection)
+        assert connection.execute(text("SELECT claim FROM trypact_outbox")).all() == []
+
+
 @pytest.mark.parametrize("step", [with_call, with_script])
 @pytest.mark.parametrize("engine", ["postgres", "mariadb", "mysql"], indirect=True)
 def test_only_an_explicit_step_converts_the_tables_of_a_server(engine, step):

@@ -30,6 +30,7 @@ from trypact._database.dialects.mysql import BYTES, LONG_TEXT, TABLE_OPTIONS, by
 from trypact._database.schema import keep_private
 from trypact.fence._columns import FenceRow
 from trypact.fence._conversion.sql import FENCE
+from trypact.fence._conversion.tables import CONVERSIONS
 from trypact.fence._inspection import CHECKED
 from trypact.fence._rules import Status
 
@@ -84,7 +85,7 @@ def define_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
         schema=schema or None,
         **TABLE_OPTIONS,
     )
-    return convertible(keep_private(table), FENCE)
+    return convertible(keep_private(table), FENCE, CONVERSIONS)
 
 
 class Statements:
