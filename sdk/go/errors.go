@@ -42,6 +42,9 @@ type RequestRefusedError struct {
 	Xid    string
 	Code   string // such as OVERLOADED or XID_CONFLICT; `trypact explain CODE` describes it
 	Detail string // the problem and its fix, for logs
+
+	// Whether Cancel has returned it.
+	rejectsCancel bool
 }
 
 func (e *RequestRefusedError) Error() string { return describe(e.Code, e.Detail) }

@@ -40,6 +40,18 @@ func expectStatus(t *testing.T, err error, want ...any) {
 
 func succeed(string) (any, error) { return nil, nil }
 
+func TestHTTPStatusDistinguishesFinalRejectionsFromThoseToRetry(t *testing.T) {
+	for code, want := range map[string][]any{
+		"ALREADY_CONFIRMED":   {410, "done_earlier"},
+		"CALL_NOT_JOINED":     {409, "cancelled"},
+		"PARTICIPANT_MISSING": {409, "cancelled"},
+		"NOT_DECIDED":         {503, "retry"},
+		"OVERLOADED":          {503, "retry"},
+	} {
+		expectStatus(t, &trypact.RequestRefusedError{Code: code}, want...)
+	}
+}
+
 func TestXidOfMatchesTheSharedVectors(t *testing.T) {
 	var vectors struct {
 		Valid, Invalid []struct {

@@ -41,6 +41,8 @@ export class TransactionCancelled extends Error {
  */
 export class RequestRefused extends Error {
   override readonly name = "RequestRefused";
+  /** Whether `Client.cancel` has thrown it. @internal */
+  declare rejectsCancel?: true;
 
   constructor(
     readonly xid: string,

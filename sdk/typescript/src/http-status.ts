@@ -1,7 +1,9 @@
 import { RequestRefused, TransactionCancelled } from "./errors.js";
 
 const REFUSALS = new Map<string, [number, string]>([
-  ["ALREADY_CONFIRMED", [409, "too_late"]],
+  ["CALL_NOT_JOINED", [409, "cancelled"]],
+  ["PARTICIPANT_MISSING", [409, "cancelled"]],
+  ["ALREADY_CONFIRMED", [410, "done_earlier"]],
   ["PIVOT_SENT", [409, "too_late"]],
   ["NOT_EXTENDABLE", [409, "not_extendable"]],
   ["XID_CONFLICT", [422, "key_reused"]],
@@ -24,6 +26,9 @@ export function httpStatus(error: unknown): [status: number, reason: string] {
     // The text after the code may name the columns and rows of another service.
     return [409, error.code === "BRANCH_REFUSED" ? error.reason.split(": ")[0]! : "cancelled"];
   }
-  const refusal = error instanceof RequestRefused && REFUSALS.get(error.code);
+  if (!(error instanceof RequestRefused)) return [503, "retry"];
+  // The client of a DELETE request would take 410 for a success.
+  if (error.rejectsCancel && error.code === "ALREADY_CONFIRMED") return [409, "too_late"];
+  const refusal = REFUSALS.get(error.code);
   return refusal ? [...refusal] : [503, "retry"];
 }

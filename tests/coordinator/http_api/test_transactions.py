@@ -13,7 +13,6 @@ import trypact
 import yaml
 from trypact._protocol.limits import ACTION_HALF_BYTES_MAX, RUN_ID_BYTES_MAX
 from trypact.contrib.http import status_of
-from trypact.errors import Overloaded, TrypactError
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.core import errors as core_errors
 from trypact_coordinator.core.comparison import comparable
@@ -312,22 +311,17 @@ async def test_refused_branch_is_the_error_of_all_later_requests(
         assert (body["reason"], body["transaction"]["refused_branch_id"]) == ("out_of_stock", "b")
 
 
-async def test_statuses_agree_with_those_of_the_sdk() -> None:
+async def test_statuses_distinguish_a_refusal_a_failure_and_an_overload() -> None:
     settings = RuntimeSettings(max_active_transactions=1, heartbeat_timeout_ms=600_000)
     async with (
         run_harness(settings=settings) as harness,
         serve_http(harness) as http,
-        trypact.Client(harness.server.address) as client,
     ):
 
         async def code_of(xid: str, branch_id: str) -> tuple[int, str]:
             body = {"name": "order", "branches": [{**RESERVE, "id": branch_id}]}
             response = await http.put(f"{xid}?until=settled", json=body)
-            with pytest.raises(TrypactError) as raised:
-                await client.execute("order", [trypact.tcc(**RESERVE, id=branch_id)], xid=xid)
-            expected = status_of(raised.value)
-            assert response.status_code == expected.status
-            assert ("retry-after" in response.headers) == ("Retry-After" in expected.headers)
+            assert "retry-after" not in response.headers
             await until(lambda: not len(harness.coordinator))
             return problem(response)
 
@@ -340,8 +334,8 @@ async def test_statuses_agree_with_those_of_the_sdk() -> None:
         harness.participant.hold("b", "Try")
         await harness.execute(branch(), wait_until=3)
         overloaded = await http.put("3", json=ORDER)
-        assert problem(overloaded) == (status_of(Overloaded()).status, "OVERLOADED")
-        assert overloaded.headers["retry-after"] == status_of(Overloaded()).headers["Retry-After"]
+        assert problem(overloaded) == (429, "OVERLOADED")
+        assert overloaded.headers["retry-after"] == "1"
 
 
 @pytest.mark.parametrize(

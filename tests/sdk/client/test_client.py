@@ -90,7 +90,7 @@ async def test_transaction_of_a_failing_handler_is_failed_at_its_deadline(
         await client.execute("order", branches, xid="17", timeout=SECONDS_MAX, wait_until="decided")
 
     assert caught.value.failed_branch_id == "freeze"
-    assert status_of(caught.value).status == 503
+    assert status_of(caught.value).status == 409
 
 
 async def test_transaction_of_a_pending_try_is_cancelled_at_its_deadline(

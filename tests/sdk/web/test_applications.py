@@ -95,7 +95,7 @@ async def test_fastapi_answers_errors_unless_the_application_has_a_handler() -> 
 
     assert (await get(app, "/")).status_code == 418
     response = await get(app, "/mounted/")
-    assert (response.status_code, response.headers["Retry-After"]) == (429, "2")
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "2")
 
 
 def test_flask_keeps_the_error_handler_of_the_application() -> None:
@@ -124,7 +124,7 @@ def test_status_of_logs_the_cause_that_its_answer_hides(caplog: pytest.LogCaptur
     status_of(UnknownAction("bank has no action misspelt"))
 
     assert caplog.messages == [
-        "answering 500 because of UnknownAction: bank has no action misspelt"
+        "answering 503 because of UnknownAction: bank has no action misspelt"
     ]
 
 

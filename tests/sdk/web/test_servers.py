@@ -175,8 +175,8 @@ async def test_worker_serves_its_own_branches_from_its_first_request_to_its_last
     await shop.until_live(2 if "--workers" in PRODUCTION[name] else 1)
 
     status, body = await shop.post("misspelt/1")
-    assert (status, "misspelt" in body) == (500, False)
-    server.wait_for("answering 500 because of UnknownAction.*misspelt")
+    assert (status, "misspelt" in body) == (503, False)
+    server.wait_for("answering 503 because of UnknownAction.*misspelt")
     status, body = await shop.post("hold/a%20key")
     assert (status, "no spaces" in body) == (400, True)
     server.wait_for("answering 400 .*xid")

@@ -7,6 +7,7 @@ package trypact.client;
  */
 public record HttpError(int status, String reason) {
   private static final HttpError RETRY = new HttpError(503, "retry");
+  private static final HttpError TOO_LATE = new HttpError(409, "too_late");
   private static final int CAUSES_MAX = 32;
 
   /** Classifies the outermost exception of the client, which a future or a proxy may wrap. */
@@ -22,17 +23,21 @@ public record HttpError(int status, String reason) {
         return new HttpError(409, isRefused ? cancelled.reason().split(": ", 2)[0] : "cancelled");
       }
       if (cause instanceof RequestRefused refused) {
-        return ofCode(refused.code());
+        return ofRefused(refused);
       }
     }
     return RETRY;
   }
 
-  private static HttpError ofCode(String code) {
-    return switch (code) {
+  private static HttpError ofRefused(RequestRefused refused) {
+    return switch (refused.code()) {
       case "INVALID_ARGUMENT", "LIMIT_EXCEEDED" -> new HttpError(400, "invalid_request");
       case "UNKNOWN_TRANSACTION" -> new HttpError(404, "not_found");
-      case "ALREADY_CONFIRMED", "PIVOT_SENT" -> new HttpError(409, "too_late");
+      case "CALL_NOT_JOINED", "PARTICIPANT_MISSING" -> new HttpError(409, "cancelled");
+      // The client of a DELETE request would take 410 for a success.
+      case "ALREADY_CONFIRMED" ->
+          refused.rejectsCancel ? TOO_LATE : new HttpError(410, "done_earlier");
+      case "PIVOT_SENT" -> TOO_LATE;
       case "NOT_EXTENDABLE" -> new HttpError(409, "not_extendable");
       case "XID_CONFLICT", "BRANCH_CONFLICT" -> new HttpError(422, "key_reused");
       default -> RETRY; // An earlier request with this key may have succeeded.

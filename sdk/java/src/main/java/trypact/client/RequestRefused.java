@@ -8,6 +8,9 @@ package trypact.client;
  * rolled back.
  */
 public final class RequestRefused extends TrypactException {
+  // Whether Client.cancel has thrown it.
+  boolean rejectsCancel;
+
   RequestRefused(String xid, String code, String detail) {
     super(xid, code, detail);
   }

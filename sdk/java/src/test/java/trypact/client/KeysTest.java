@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import com.fasterxml.jackson.databind.JsonNode;
 import java.io.File;
 import java.io.IOException;
+import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletionException;
 import org.junit.jupiter.api.Test;
@@ -45,6 +46,18 @@ class KeysTest {
     Transaction transaction = new Client().transaction("order").key("order", 1);
     assertThrows(IllegalStateException.class, transaction::xid);
     assertThrows(RequestRefused.class, () -> transaction.key("order", 2));
+  }
+
+  @Test
+  void statusDistinguishesFinalRejectionsFromThoseToRetry() {
+    Map.of(
+            "ALREADY_CONFIRMED", new HttpError(410, "done_earlier"),
+            "CALL_NOT_JOINED", new HttpError(409, "cancelled"),
+            "PARTICIPANT_MISSING", new HttpError(409, "cancelled"),
+            "NOT_DECIDED", new HttpError(503, "retry"),
+            "OVERLOADED", new HttpError(503, "retry"))
+        .forEach((code, error) ->
+            assertEquals(error, Client.httpStatus(new RequestRefused("x", code, ""))));
   }
 
   @Test
