@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 CENTS_MIN = 50
+SESSIONS, REFUNDS = "/v1/checkout/sessions", "/v1/refunds"
 type Object = dict[str, Any]
 
 
@@ -40,12 +41,14 @@ class Stripe:
         errors: for each path, the number of its next POST requests that fail with a 500.
         refund_status: the status with which each new refund begins.
         exchanges: all requests with their responses.
+        lock: is held during each request.
     """
 
     def __init__(self) -> None:
         self.errors: Counter[str] = Counter()
         self.refund_status = "succeeded"
         self.exchanges: list[tuple[Request, Response]] = []
+        self.lock = threading.Lock()
         self._objects: dict[str, Object] = {}
         self._first_uses: dict[str, tuple[Request, Response]] = {}
 
@@ -137,7 +140,7 @@ class Stripe:
         return self._objects.setdefault(object_id, {"id": object_id, "object": kind, **fields})
 
     def _all(self, kind: str) -> list[Object]:
-        return [each for each in self._objects.values() if each["object"] == kind]
+        return [each for each in list(self._objects.values()) if each["object"] == kind]
 
 
 @contextmanager
@@ -149,7 +152,8 @@ def serving(stripe: Stripe) -> Iterator[str]:
             url = urlsplit(self.path)
             form = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
             request = Request(self.command, url.path, dict(parse_qsl(form or url.query)))
-            status, body = stripe.respond(request, self.headers.get("Idempotency-Key"))
+            with stripe.lock:
+                status, body = stripe.respond(request, self.headers.get("Idempotency-Key"))
             self.send_response(status)
             self.end_headers()
             self.wfile.write(json.dumps(body).encode())

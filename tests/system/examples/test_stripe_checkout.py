@@ -22,14 +22,20 @@ from tests.support.pages import sections
 from tests.support.repository import ROOT
 from tests.support.servers.process import ServerProcess, free_address
 from tests.support.servers.programs import require
-from tests.system.examples.stripe_stand_in import Object, Request, Stripe, serving
+from tests.system.examples.stripe_stand_in import (
+    REFUNDS,
+    SESSIONS,
+    Object,
+    Request,
+    Stripe,
+    serving,
+)
 
 EXAMPLE = ROOT / "examples" / "stripe_checkout"
 MODULES = ("stripe_shop", "stripe_step", "stripe_app")
 KEY, SECRET = "sk_test_1", "whsec_1"
 FORM = "application/x-www-form-urlencoded"
 XID, CENTS = "order-7-1", 1200
-SESSIONS, REFUNDS = "/v1/checkout/sessions", "/v1/refunds"
 # The order's state, the cents that the shop keeps, and whether a transaction is stuck.
 Ending = tuple[str, int, bool]
 PAID: Ending = ("paid", CENTS, False)
