@@ -88,6 +88,7 @@ LIMIT_DESCRIPTIONS = {
     "BULK_RATE_DEFAULT": "Transactions that a bulk command changes per second, by default",
     "BULK_RATE_MAX": "Transactions that a bulk command changes per second",
     "SKIP_WAIT_MS": "Time that a skip waits for its participant, over all instances",
+    "LOST_PIVOT_CALL_MS": "Time after a pivot's unanswered call in which `--for-pivot` is rejected",
     "BULK_RESULT_WAIT_MS": "Time that a bulk retry waits for the results of calls in flight",
     "TRAFFIC_NAMES_MAX": "Names of transactions in the history of the traffic; further ones are "
     "counted together",

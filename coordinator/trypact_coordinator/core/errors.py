@@ -242,7 +242,7 @@ class CauseChanged(CallerError):
 
 
 class SkipUnacknowledged(CallerError):
-    """The participant has not acknowledged the skip, so the journal is unchanged."""
+    """The participant has not acknowledged the skip, so the journal has not recorded it."""
 
     reason = "SKIP_UNACKNOWLEDGED"
 

@@ -36,6 +36,8 @@ def check_call(tx: Transaction, branch: Branch, operation: Operation, now: int) 
             _fail(f"Try was to be sent in a {tx.state.name} transaction")
         elif branch.spec.pivot and tx.deadline_at != NEVER:
             _fail("a pivot was to be sent while the deadline could still cancel")
+        elif branch.closed_for:
+            _fail("a pivot was to be sent although an operator is closing its row")
     elif operation is Operation.CONFIRM:
         if tx.state is not State.CONFIRMING:
             _fail(f"Confirm was to be sent in a {tx.state.name} transaction")
@@ -72,9 +74,10 @@ def check_new_state(before: State, after: State, is_forced: bool) -> None:
         _fail(f"a {before.name} transaction would become {after.name}")
 
 
-def check_without_timer(tx: Transaction) -> None:
+def check_without_timer(tx: Transaction, branches: Iterable[Branch]) -> None:
     """Check that an open transaction without a call or a timer waits for an operator."""
-    if not (tx.paused or tx.is_in_doubt):
+    is_closing = not tx.decided and any(branch.closed_for for branch in branches)
+    if not (tx.paused or tx.is_in_doubt or is_closing):
         _fail("an open transaction would have neither a call nor a timer")
 
 

@@ -47,7 +47,7 @@ def skip_command(draft: Draft, event: SkipCommand) -> None:
     row = event.row
     if row is None:
         _require_skippable(draft.tx, branch, event.cause)
-    result = _result_of(draft.tx, branch, row) if row else SkipResult.JOURNAL_ONLY
+    result = result_of_skip(draft.tx, branch, row) if row else SkipResult.JOURNAL_ONLY
     if branch.state not in SETTLED:
         draft.move_branch(index, BranchTrigger.SKIP, in_flight=False, stuck=False)
     elif branch.is_contradicted or (row and row.closed):
@@ -74,7 +74,8 @@ def _require_skippable(tx: Transaction, branch: Branch, cause: str) -> None:
         raise NotDecided
 
 
-def _result_of(tx: Transaction, branch: Branch, row: SkippedRow) -> SkipResult:
+def result_of_skip(tx: Transaction, branch: Branch, row: SkippedRow) -> SkipResult:
+    """Return what the answer of a fence shows of the effect of a skipped branch."""
     status = row.previous_status
     operation = last_operation(branch.role, tx.decision)
     if status is _F.MISSING and row.may_be_cleaned:
@@ -87,6 +88,9 @@ def _result_of(tx: Transaction, branch: Branch, row: SkippedRow) -> SkipResult:
         is_final = status is final_status(branch.spec.kind, tx.decision)
         agrees = is_final and not is_unwanted and not branch.has_diverged
         return SkipResult.ALREADY_APPLIED if agrees else SkipResult.CONTRADICTED
+    if status is _F.TRIED and operation is Operation.TRY:
+        # A pivot has succeeded just before its row was closed for a Cancel.
+        return SkipResult.ALREADY_APPLIED
     if status in _PENDING:
         return SkipResult.PENDING
     if lacks_effect and operation is Operation.CONFIRM:
@@ -106,4 +110,9 @@ def _is_unwanted_delivery(tx: Transaction, branch: Branch) -> bool:
 def is_skip_unrecorded(branch: Branch) -> bool:
     """Whether a fence refuses a branch as skipped, so that only another skip can settle it."""
     is_refused = branch.stuck and branch.last_answer is AnswerKind.REFUSED
-    return is_refused and decode_reason(branch.reason)[0] == _REFUSAL_CODE
+    return is_refused and is_refusal_of_closed_row(branch.reason)
+
+
+def is_refusal_of_closed_row(reason: str) -> bool:
+    """Whether a refusal is the answer of a fence row that a skip has closed."""
+    return decode_reason(reason)[0] == _REFUSAL_CODE

@@ -120,6 +120,8 @@ def _convert_format_2(spec: Sequence[Any], specs: Sequence[BranchSpec], fields: 
         branch += [_first_pending_attempt(branch_spec.id, branch, fields[_TIMELINE]), 0]
         # No call has waited for a rate limit.
         branch.append(False)
+        # `handler_may_run_until` and `closed_for`.
+        branch += [0, None]
     for entry in fields[_TIMELINE]:
         # Only the request that stood for a grace period had a number, which was its length.
         if entry[_KIND] == EntryKind.RETRY_REQUESTED and entry[_NUMBER]:

@@ -25,6 +25,7 @@ from trypact_coordinator.core.transaction import (
     BranchState,
     CancelCause,
     Cancellation,
+    Decision,
     DeliverOn,
     Doubt,
     Entry,
@@ -193,6 +194,8 @@ def full_branches() -> tuple[Branch, ...]:
             first_pending_attempt=2,
             undelivered_at=T0 + 9,
             awaits_rate_limit=True,
+            handler_may_run_until=T0 + 10,
+            closed_for=Decision.CANCEL,
         ),
         Branch(
             spec=BranchSpec(

@@ -197,6 +197,8 @@ class _EntryKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryKind.V
     """An operator had the pending operations called again."""
     ENTRY_KIND_RATE_LIMITED: _EntryKind.ValueType  # 26
     """A call has waited for a rate limit, and was taken back unsent. It is made again later."""
+    ENTRY_KIND_PIVOT_CLOSING: _EntryKind.ValueType  # 27
+    """An operator ended the calls of the pivot, in order to close its fence row and to decide."""
 
 class EntryKind(_EntryKind, metaclass=_EntryKindEnumTypeWrapper):
     """What an entry of a timeline records."""
@@ -235,6 +237,8 @@ ENTRY_KIND_WOKEN: EntryKind.ValueType  # 25
 """An operator had the pending operations called again."""
 ENTRY_KIND_RATE_LIMITED: EntryKind.ValueType  # 26
 """A call has waited for a rate limit, and was taken back unsent. It is made again later."""
+ENTRY_KIND_PIVOT_CLOSING: EntryKind.ValueType  # 27
+"""An operator ended the calls of the pivot, in order to close its fence row and to decide."""
 Global___EntryKind: _TypeAlias = EntryKind  # noqa: Y015
 
 class _CancelCause:
@@ -301,6 +305,9 @@ class _CommandKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CommandKi
     COMMAND_KIND_SKIP_BRANCH: _CommandKind.ValueType  # 5
     COMMAND_KIND_WAKE: _CommandKind.ValueType  # 6
     COMMAND_KIND_EXTEND: _CommandKind.ValueType  # 7
+    COMMAND_KIND_CONFIRM_FOR_PIVOT: _CommandKind.ValueType  # 8
+    """`DecideTransaction` with `for_pivot`."""
+    COMMAND_KIND_CANCEL_FOR_PIVOT: _CommandKind.ValueType  # 9
 
 class CommandKind(_CommandKind, metaclass=_CommandKindEnumTypeWrapper): ...
 
@@ -312,6 +319,9 @@ COMMAND_KIND_CANCEL: CommandKind.ValueType  # 4
 COMMAND_KIND_SKIP_BRANCH: CommandKind.ValueType  # 5
 COMMAND_KIND_WAKE: CommandKind.ValueType  # 6
 COMMAND_KIND_EXTEND: CommandKind.ValueType  # 7
+COMMAND_KIND_CONFIRM_FOR_PIVOT: CommandKind.ValueType  # 8
+"""`DecideTransaction` with `for_pivot`."""
+COMMAND_KIND_CANCEL_FOR_PIVOT: CommandKind.ValueType  # 9
 Global___CommandKind: _TypeAlias = CommandKind  # noqa: Y015
 
 class _DifferenceKind:
@@ -1158,6 +1168,7 @@ class AllowedCommand(_message.Message):
     ACTION_FIELD_NUMBER: _builtins.int
     RETRIED_BRANCH_IDS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    CONFIRMED_BRANCH_IDS_FIELD_NUMBER: _builtins.int
     kind: Global___CommandKind.ValueType
     branch_id: _builtins.str
     """The branch to skip; empty for other commands."""
@@ -1179,6 +1190,10 @@ class AllowedCommand(_message.Message):
     def retried_branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For `RetryTransactionRequest.branch_ids`."""
 
+    @_builtins.property
+    def confirmed_branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For `DecideTransactionRequest.branch_ids`."""
+
     def __init__(
         self,
         *,
@@ -1191,10 +1206,11 @@ class AllowedCommand(_message.Message):
         action: _builtins.str = ...,
         retried_branch_ids: _abc.Iterable[_builtins.str] | None = ...,
         error: _builtins.str = ...,
+        confirmed_branch_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "cause", b"cause", "effect", b"effect", "error", b"error", "irreversible", b"irreversible", "is_selected", b"is_selected", "kind", b"kind", "retried_branch_ids", b"retried_branch_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "cause", b"cause", "confirmed_branch_ids", b"confirmed_branch_ids", "effect", b"effect", "error", b"error", "irreversible", b"irreversible", "is_selected", b"is_selected", "kind", b"kind", "retried_branch_ids", b"retried_branch_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1893,7 +1909,10 @@ class DecideTransactionRequest(_message.Message):
     reason: _builtins.str
     actor: _builtins.str
     for_pivot: _builtins.bool
-    """Decides in place of a pivot that was sent. Its participant must have been removed."""
+    """Decides in place of a pivot that was sent, and skips that pivot. Unless its participant was
+    removed, its handler must have failed, and the participant first closes its fence row. If that
+    row has an answer, the answer decides, and a request for the other decision fails.
+    """
     @_builtins.property
     def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For CONFIRM: the ids of all tcc and saga branches of the complete transaction. The request is

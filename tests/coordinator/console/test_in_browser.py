@@ -5,6 +5,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -28,6 +29,7 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 
 from tests.support.cli import run
 from tests.support.console import console_at, console_of, execute_until_stuck
+from tests.support.failing_pivot import Refunds
 from tests.support.harness import Harness, branch, run_harness
 from tests.support.marks import soak_except
 from tests.support.scripted_participant import ok, refuses, says
@@ -181,6 +183,28 @@ async def test_stuck_transaction_is_settled_in_a_dialog(
 
     await expect(page.get_by_role("status")).to_contain_text("The branch was skipped.")
     await expect(page.locator(".timeline")).to_contain_text("ada: refunded by hand")
+
+
+async def test_failing_pivot_is_decided_in_a_dialog(open_page: Open, tmp_path: Path) -> None:
+    async with (
+        run_harness() as harness,
+        Refunds(harness, tmp_path) as refunds,
+        console_of(harness) as url,
+    ):
+        await refunds.start()
+        page = await open_page(f"{url}/transaction?xid=x")
+
+        await page.get_by_text("commands and background").click()
+        await page.get_by_role("link", name="Confirm in place of the pivot").click()
+        dialog = page.get_by_role("dialog", name="Confirm in place of the pivot")
+        await expect(dialog).to_contain_text("trypact tx confirm x stock refund --for-pivot")
+        await dialog.get_by_label("Reason").fill("refunded by hand")
+        await dialog.get_by_role("button", name="Confirm in place of the pivot").click()
+
+        await expect(page.get_by_role("status")).to_contain_text("Decided: Confirm.")
+        await update_until(page, page.get_by_role("heading", name="x Confirmed"))
+        await expect(page.locator(".timeline")).to_contain_text("ada: refunded by hand")
+        await page.close()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -71,7 +71,7 @@ async def test_retired_participant_leaves_no_transaction_and_no_complaint(
         cause = (await cli("tx causes -o ids")).out.strip()
         assert "coupon does not answer" in await browser.open("/")
         assert "--force" in (await cli("participant remove coupon", 5)).error
-        assert "still registered" in (await cli(decisions[0], 5)).error
+        assert "remove coupon --force" in (await cli(decisions[0], 5)).error
 
         assert "--journal-only" in (await cli(remove)).err
         await cli("tx retry confirming --reason r")

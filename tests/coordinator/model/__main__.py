@@ -7,6 +7,7 @@ from typing import Any
 
 from tests.coordinator.model.configurations import (
     configurations,
+    failing_pivot_models,
     joined_calls_models,
     local_commit_models,
     lost_history_models,
@@ -30,6 +31,7 @@ def main() -> int:
         **protocol,
         **lost_history_models(),
         **local_commit_models(),
+        **failing_pivot_models(),
         **payment_models(arguments.branches),
         **restore_models(),
         **joined_calls_models(),

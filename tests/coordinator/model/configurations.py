@@ -2,6 +2,7 @@
 
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind
 
+from tests.coordinator.model.failing_pivots import FailingPivotModel
 from tests.coordinator.model.joined_calls import JoinedCallsModel
 from tests.coordinator.model.local_commit import LocalCommitModel, LostLocalCommitModel
 from tests.coordinator.model.lost_history import LostHistoryModel
@@ -131,6 +132,16 @@ def local_commit_models() -> dict[str, LocalCommitModel]:
     return {
         "a local commit": LocalCommitModel(Config(branches, faults=2, operator=True)),
         "lost history, a local commit": LostLocalCommitModel(Config(branches, faults=0)),
+    }
+
+
+def failing_pivot_models() -> dict[str, FailingPivotModel]:
+    """Return the models with operators who decide in place of a pivot, by name."""
+    after_reservation = Config((tcc("a"), pivot("p", "a"), saga("f", "p")), faults=1, pending=True)
+    return {
+        "a failing pivot": FailingPivotModel(Config((pivot("p"),), faults=1)),
+        "a failing pivot, two faults": FailingPivotModel(Config((pivot("p"),), faults=2)),
+        "a failing pivot, a reservation": FailingPivotModel(after_reservation),
     }
 
 

@@ -34,10 +34,12 @@ TICK = 1_000
 NOW = 1_000_000_000
 CALL_TICKS = 2
 DEADLINE_TICKS = 3
+LOST_CALL_TICKS = 1
 POLICY = Policy(
     # The model has no time of the decision.
     compensation_hold_ms=0,
     call_timeout_ms=CALL_TICKS,
+    lost_pivot_call_ms=LOST_CALL_TICKS,
     backoff_base_ms=1,
     backoff_cap_ms=1,
     stuck_retry_interval_ms=1,
@@ -118,6 +120,10 @@ class World(NamedTuple):
     is_restored: bool = False
     # For `LocalCommitModel`: whether the initiator has got the reply that lets its function run.
     may_store: bool = False
+    # For `FailingPivotModel`: until when the handler of a lost call may run, and the pivot's row
+    # before an operator has closed it.
+    handler_until: int = 0
+    closed_from: Fence | None = None
 
 
 class Violation(Exception):
@@ -164,6 +170,7 @@ def normalized_branch(branch: Branch) -> Branch:
         reserved_until=NEVER,
         first_pending_attempt=0,
         undelivered_at=0,
+        handler_may_run_until=0,
     )
 
 

@@ -42,6 +42,8 @@ def without_later_facts(tx: Transaction) -> Transaction:
         first_pending_attempt=0,
         undelivered_at=0,
         awaits_rate_limit=False,
+        handler_may_run_until=0,
+        closed_for=None,
     )
     _, second, third = tx.branches
     second = replace(second, spec=replace(second.spec, is_event_copy=False))

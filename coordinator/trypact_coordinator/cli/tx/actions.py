@@ -74,8 +74,9 @@ def _simple(name: str, request: type, result: Callable[[Any], str], help_: str) 
 _for_pivot = click.option(
     "--for-pivot",
     is_flag=True,
-    help="Decide in place of a sent pivot whose participant was removed. Confirm if the pivot has "
-    "taken effect, and cancel otherwise.",
+    help="Decide in place of a pivot whose handler keeps failing, or whose participant was "
+    "removed. Confirm if its effect exists, and cancel otherwise. If its fence already has an "
+    "answer, that answer decides. Rerun the command if it is interrupted.",
 )
 
 
@@ -86,7 +87,7 @@ _for_pivot = click.option(
 def cancel(xids: tuple[str, ...], for_pivot: bool, reason: str, actor: str, **options: Any) -> None:
     """Cancel undecided transactions.
 
-    After a pivot was sent, that is possible only if its participant has been removed.
+    After a pivot was sent, that is possible only with --for-pivot.
     """
     request = partial(
         admin_pb2.DecideTransactionRequest,
@@ -96,7 +97,7 @@ def cancel(xids: tuple[str, ...], for_pivot: bool, reason: str, actor: str, **op
         actor=actor,
     )
     requests = [(xid, request(xid=xid)) for xid in read_xids(xids)]
-    _call_each(requests, _always("decided cancel"), **options)
+    _decide(requests, "cancel", for_pivot=for_pivot, **options)
 
 
 @click.command("confirm")
@@ -122,7 +123,23 @@ def confirm(
         reason=reason,
         actor=actor,
     )
-    _call_each([(xid, request)], _always("decided confirm"), **options)
+    _decide([(xid, request)], "confirm", for_pivot=for_pivot, **options)
+
+
+def _decide(
+    requests: Sequence[tuple[str, Any]], name: str, *, for_pivot: bool, **options: Any
+) -> None:
+    def result(tx: Any) -> str:
+        return f"decided {name}, but paused" if tx.summary.paused else f"decided {name}"
+
+    # After a failure, the pivot's calls may have ended, or its own answer may have decided.
+    failure = "decided as requested" if for_pivot else "changed"
+    decided = _call_each(requests, result, failure=failure, **options)
+    if for_pivot and options["output"] in (Format.TABLE, Format.WIDE):
+        pivots = ((tx, branch) for tx in decided for branch in tx.branches if branch.pivot)
+        for tx, pivot in pivots:
+            if pivot.skip_advice:
+                print_prose(f"{tx.summary.xid}: {pivot.skip_advice}")
 
 
 @click.command("extend")
@@ -193,12 +210,13 @@ def _call_each(
     output: Format,
     server: str,
     timeout: int,
+    failure: str = "changed",
 ) -> list[Any]:
     changed, errors = [], []
     with connected(server, timeout) as client:
         for xid, request in requests:
             try:
-                response = call(client, request, f"transaction {xid} was not changed")
+                response = call(client, request, f"transaction {xid} was not {failure}")
             except CommandError as error:
                 errors.append(error)
             else:
@@ -210,7 +228,7 @@ def _call_each(
     ]
     if changed:
         print_rows(output, changed, columns, id_of=lambda tx: str(tx.summary.xid))
-    raise_combined(errors, len(requests), "changed")
+    raise_combined(errors, len(requests), failure)
     return changed
 
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
+from trypact._command_line.shell import command_line
 from trypact.v1 import admin_pb2, transaction_pb2
 
 
@@ -10,14 +11,19 @@ from trypact.v1 import admin_pb2, transaction_pb2
 class CommandText:
     """The texts of one command."""
 
-    # In URLs, and the subcommand of `trypact tx`.
+    # In URLs.
     name: str
     title: str
     # Shown after the command was run, if the timeline has an entry of this kind.
     done: str
     entry_kind: admin_pb2.EntryKind.ValueType
-    # False for a command whose form has a value for one transaction.
+    # False for a command that needs a value or evidence for each transaction.
     allows_bulk: bool = True
+
+    @property
+    def subcommand(self) -> str:
+        """The subcommand of `trypact tx`, which is also its name in the audit log."""
+        return self.name.removesuffix("-for-pivot")
 
 
 COMMANDS = {
@@ -36,6 +42,20 @@ COMMANDS = {
     ),
     admin_pb2.COMMAND_KIND_CANCEL: CommandText(
         "cancel", "Cancel", "Decided: Cancel.", admin_pb2.ENTRY_KIND_CANCEL_BY_OPERATOR
+    ),
+    admin_pb2.COMMAND_KIND_CONFIRM_FOR_PIVOT: CommandText(
+        "confirm-for-pivot",
+        "Confirm in place of the pivot",
+        "Decided: Confirm.",
+        admin_pb2.ENTRY_KIND_CONFIRM_BY_OPERATOR,
+        allows_bulk=False,
+    ),
+    admin_pb2.COMMAND_KIND_CANCEL_FOR_PIVOT: CommandText(
+        "cancel-for-pivot",
+        "Cancel in place of the pivot",
+        "Decided: Cancel.",
+        admin_pb2.ENTRY_KIND_CANCEL_BY_OPERATOR,
+        allows_bulk=False,
     ),
     admin_pb2.COMMAND_KIND_SKIP_BRANCH: CommandText(
         "skip-branch", "Skip branch", "The branch was skipped.", admin_pb2.ENTRY_KIND_SKIPPED
@@ -61,8 +81,25 @@ REQUESTS = {
     admin_pb2.COMMAND_KIND_PAUSE: admin_pb2.PauseTransactionRequest,
     admin_pb2.COMMAND_KIND_RESUME: admin_pb2.ResumeTransactionRequest,
     admin_pb2.COMMAND_KIND_CANCEL: admin_pb2.DecideTransactionRequest,
+    admin_pb2.COMMAND_KIND_CONFIRM_FOR_PIVOT: admin_pb2.DecideTransactionRequest,
+    admin_pb2.COMMAND_KIND_CANCEL_FOR_PIVOT: admin_pb2.DecideTransactionRequest,
     admin_pb2.COMMAND_KIND_SKIP_BRANCH: admin_pb2.SkipBranchRequest,
 }
+_DECISIONS_FOR_PIVOT = {
+    admin_pb2.COMMAND_KIND_CONFIRM_FOR_PIVOT: transaction_pb2.DECISION_CONFIRM,
+    admin_pb2.COMMAND_KIND_CANCEL_FOR_PIVOT: transaction_pb2.DECISION_CANCEL,
+}
+
+
+def equivalent_command_line(xid: str, command: admin_pb2.AllowedCommand) -> str:
+    """Return the line that runs a command in a shell, with gaps for the operator's values."""
+    ids = [xid, *filter(None, [command.branch_id]), *command.confirmed_branch_ids]
+    options = '--reason "…"'
+    if command.kind == admin_pb2.COMMAND_KIND_EXTEND:
+        options = f"--to … {options}"
+    elif command.kind in _DECISIONS_FOR_PIVOT:
+        options = f"--for-pivot {options}"
+    return command_line(f"tx {COMMANDS[command.kind].subcommand}", *ids, options=options)
 
 
 def command_request(
@@ -72,6 +109,9 @@ def command_request(
     request: Any = REQUESTS[command.kind](xid=xid, actor=actor, reason=reason)
     if command.kind == admin_pb2.COMMAND_KIND_CANCEL:
         request.decision = transaction_pb2.DECISION_CANCEL
+    if command.kind in _DECISIONS_FOR_PIVOT:
+        request.decision, request.for_pivot = _DECISIONS_FOR_PIVOT[command.kind], True
+        request.branch_ids.extend(command.confirmed_branch_ids)
     if command.retried_branch_ids:
         request.branch_ids.extend(command.retried_branch_ids)
     if command.branch_id:

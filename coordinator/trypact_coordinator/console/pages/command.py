@@ -6,7 +6,6 @@ from urllib.parse import urlencode
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from trypact._command_line.durations import parse_ms
-from trypact._command_line.shell import command_line
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.admin_client import AdminApiError
@@ -15,6 +14,7 @@ from trypact_coordinator.console.model.commands import (
     COMMANDS,
     CommandText,
     command_request,
+    equivalent_command_line,
     find_command_text,
 )
 from trypact_coordinator.console.site import Site
@@ -61,9 +61,7 @@ async def _form(
     xid = request.query_params.get("xid", "")
     text, command = await _find_command(site, request)
     if text is None or command is None:
-        return site.renderer.page(request, "command_not_allowed", 409, xid=xid)
-    ids = [xid, *filter(None, [command.branch_id])]
-    options = '--to … --reason "…"' if text.name == "extend" else '--reason "…"'
+        return site.renderer.page(request, "command_not_allowed", 409, xid=xid, error=error)
     return site.renderer.page(
         request,
         "command",
@@ -73,7 +71,7 @@ async def _form(
         command=command,
         entered=entered,
         error=error,
-        command_line=command_line(f"tx {text.name}", *ids, options=options),
+        command_line=equivalent_command_line(xid, command),
     )
 
 

@@ -16,7 +16,12 @@ from trypact._protocol.limits import (
     TIMEOUT_MS_MIN,
 )
 
-from trypact_coordinator.core.errors import InvalidArgument, NothingToChange
+from trypact_coordinator.core.errors import (
+    AlreadyCancelled,
+    AlreadyConfirmed,
+    InvalidArgument,
+    NothingToChange,
+)
 from trypact_coordinator.core.events import (
     DecideCommand,
     ExtendCommand,
@@ -24,12 +29,13 @@ from trypact_coordinator.core.events import (
     ResumeCommand,
     SkipCommand,
 )
-from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.core.transaction import Decision, Transaction
 from trypact_coordinator.core.validation import check_size, check_xid
 from trypact_coordinator.ports import Backlog, CauseCount, Journal, Page, Query
 from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.api.initiators import Initiators
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher, QueueStatus
+from trypact_coordinator.runtime.reconciliation.pivots import PivotCloser
 from trypact_coordinator.runtime.reconciliation.repair import Repairer
 from trypact_coordinator.runtime.transactions.driver import Driver
 
@@ -44,6 +50,7 @@ class Operators:
         dispatcher: has the queues of the participants.
         initiators: reads a transaction that a command has not changed.
         repairer: reads the fences before a decision, and closes a row before a skip.
+        pivots: closes the row of a pivot before a decision in its place.
         audit: records each command.
     """
 
@@ -54,6 +61,7 @@ class Operators:
         dispatcher: Dispatcher,
         initiators: Initiators,
         repairer: Repairer,
+        pivots: PivotCloser,
         audit: AuditLog,
     ) -> None:
         self._journal = journal
@@ -61,6 +69,7 @@ class Operators:
         self._dispatcher = dispatcher
         self._initiators = initiators
         self._repairer = repairer
+        self._pivots = pivots
         self._audit = audit
 
     async def run_command(self, xid: str, command: OperatorCommand) -> Transaction:
@@ -73,8 +82,8 @@ class Operators:
                 check_size("reason", command.reason, REASON_BYTES_MAX)
                 check_size("actor", command.actor, ACTOR_BYTES_MAX)
                 if isinstance(command, DecideCommand):
-                    await self._repairer.inspect_if_in_doubt(xid)
-                elif isinstance(command, ExtendCommand):
+                    return await self._decide(xid, command)
+                if isinstance(command, ExtendCommand):
                     _check_timeout(command.timeout_ms)
                 elif isinstance(command, SkipCommand) and not command.journal_only:
                     command = replace(command, row=await self._repairer.close_row(xid, command))
@@ -82,6 +91,23 @@ class Operators:
                     command = replace(command, epoch=self._driver.epoch)
                 return await self._driver.request(xid, command)
         return await self._initiators.get(xid)
+
+    async def _decide(self, xid: str, command: DecideCommand) -> Transaction:
+        await self._repairer.inspect_if_in_doubt(xid)
+        if not command.for_pivot or command.journal_only:
+            return await self._driver.request(xid, command)
+        row = await self._pivots.close_row(xid, command)
+        if row is None:
+            return await self._driver.request(xid, command)
+        with contextlib.suppress(AlreadyConfirmed, AlreadyCancelled):
+            tx = await self._driver.request(xid, replace(command, row=row))
+            if tx.decision is command.decision:
+                return tx
+        if command.decision is Decision.CANCEL:
+            raise AlreadyConfirmed(
+                f"transaction {xid} is confirmed, because its pivot has succeeded"
+            )
+        raise AlreadyCancelled(f"transaction {xid} is cancelled, because its pivot has refused")
 
     async def find(self, query: Query, cursor: str, limit: int) -> Page:
         """Search the journal; transactions in memory are returned in their current state."""

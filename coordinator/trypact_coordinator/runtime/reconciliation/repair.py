@@ -224,7 +224,7 @@ class Repairer:
         with contextlib.suppress(NothingToChange):
             step_together(tx, [command], self._clock.now(), self._policy)
         (branch,) = (each for each in tx.branches if each.spec.id == command.branch_id)
-        row = await self._fences.skip(tx, branch)
+        row = await self._fences.skip(tx, branch, tx.decision)
         if isinstance(row, Unknown):
             raise SkipUnacknowledged(
                 f"{branch.spec.participant} has not acknowledged the skip of {branch.spec.id}: "

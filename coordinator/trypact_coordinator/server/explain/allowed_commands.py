@@ -1,8 +1,9 @@
 """Lists the operator commands that a transaction's state allows, with their effects.
 
 Each command is tried on the immutable transaction, so the rules are those of the core. Confirm is
-never listed, because the state does not show whether a transaction without a Commit is complete.
-Neither is Cancel for a transaction in doubt, which a bulk command must not decide without evidence.
+listed only in place of a pivot, because no state shows whether a transaction without a Commit is
+complete. A transaction in doubt has no Cancel, because a bulk command must not decide it without
+evidence.
 """
 
 from collections.abc import Iterator
@@ -24,6 +25,7 @@ from trypact_coordinator.core.events import (
     SkipCommand,
     WakeCommand,
 )
+from trypact_coordinator.core.pivots import unanswered_pivot
 from trypact_coordinator.core.policy import MILLISECOND, SECOND, Policy
 from trypact_coordinator.core.polls import is_polled
 from trypact_coordinator.core.sentences import operation_name
@@ -36,6 +38,7 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.server.explain.headline import outstanding_call
+from trypact_coordinator.server.explain.pivots import COMMAND_KIND_FOR_PIVOT, named_branch_ids
 from trypact_coordinator.server.explain.progress import (
     can_be_retried,
     deadline_note,
@@ -92,12 +95,13 @@ def _candidates(tx: Transaction, selection: Selection) -> Iterator[_Candidate]:
         yield _resume(tx)
     elif (failing := [b for b in branches if can_be_retried(tx, b)]) and not tx.is_in_doubt:
         yield _retry(tx, failing, selection)
-    polled = [branch for branch in tx.branches if is_polled(tx, branch)]
+    polled = [branch for branch in tx.branches if is_polled(tx, branch) and not branch.closed_for]
     if polled and selection.is_unfinished(tx) and not (tx.paused or tx.is_in_doubt):
         yield _wake(tx, polled)
     if not (tx.decided or tx.is_in_doubt):
         yield _extend(tx)
         yield _cancel(tx)
+        yield from _decisions_for_pivot(tx)
     skipped = selection.skipped(tx)
     for branch in branches:
         if branch.stuck or branch in skipped:
@@ -168,6 +172,33 @@ def _cancel(tx: Transaction) -> _Candidate:
         irreversible=True,
     )
     return DecideCommand(**_UNRECORDED, decision=Decision.CANCEL), description
+
+
+def _decisions_for_pivot(tx: Transaction) -> Iterator[_Candidate]:
+    """Describe the decisions for a failing pivot, whose calls only the command itself checks.
+
+    They do not matter if its participant is retired, which the transaction does not show.
+    """
+    pivot = unanswered_pivot(tx)
+    if pivot is None or pivot.pending or not (pivot.stuck or (tx.paused and pivot.failures)):
+        return
+    for decision, kind in COMMAND_KIND_FOR_PIVOT.items():
+        if pivot.closed_for not in (None, decision):
+            continue
+        fact = "has had no effect"
+        if decision is Decision.CONFIRM:
+            fact = "has taken effect, or was done by hand"
+        ids = named_branch_ids(tx, decision)
+        description = admin_pb2.AllowedCommand(
+            kind=kind,
+            effect=f"Choose this only if {pivot.spec.action} {fact}. It is not called again, and "
+            f"the decision is {decision.name.capitalize()}. If its fence already has an answer, "
+            "that answer decides instead.",
+            irreversible=True,
+            confirmed_branch_ids=ids,
+        )
+        command = DecideCommand(**_UNRECORDED, decision=decision, branch_ids=ids, journal_only=True)
+        yield command, description
 
 
 def _skip(tx: Transaction, branch: Branch, *, is_selected: bool) -> _Candidate:

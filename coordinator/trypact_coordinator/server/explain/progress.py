@@ -37,7 +37,8 @@ _POLICY = Policy()
 def next_attempt_at(tx: Transaction, branch: Branch) -> int:
     """Return the time of the next call; 0 while a call is in flight or none is scheduled."""
     operation = operation_of_branch(tx, branch)
-    if operation is None or branch.in_flight or tx.paused or tx.frozen or tx.is_in_doubt:
+    is_stopped = tx.paused or tx.frozen or tx.is_in_doubt or branch.closed_for
+    if operation is None or branch.in_flight or is_stopped:
         return 0
     if operation is Operation.CANCEL and branch.state is BranchState.TRYING:
         return max(branch.due_at, branch.try_may_run_until)
@@ -163,7 +164,8 @@ def is_failing(tx: Transaction, branch: Branch) -> bool:
 def can_be_retried(tx: Transaction, branch: Branch) -> bool:
     """Return whether a branch has a call that an operator can retry now."""
     has_begun = branch.attempt or branch.awaits_initiator
-    return bool(has_begun and not branch.in_flight and operation_of_branch(tx, branch))
+    is_waiting = not (branch.in_flight or branch.closed_for)
+    return bool(has_begun and is_waiting and operation_of_branch(tx, branch))
 
 
 def incomplete_branches(tx: Transaction) -> list[str]:

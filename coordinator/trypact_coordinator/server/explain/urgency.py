@@ -28,7 +28,8 @@ def branch_needs_operator(tx: Transaction, branch: Branch, now: int) -> bool:
     """Return whether a branch is stuck, and waiting cannot help or has not helped."""
     if not branch.stuck:
         return False
-    if branch.is_contradicted or branch.last_answer is AnswerKind.REFUSED or tx.paused:
+    is_refused = branch.last_answer is AnswerKind.REFUSED
+    if branch.is_contradicted or is_refused or tx.paused or branch.closed_for:
         return True
     # A long timeline may have omitted the first failure.
     return now - (first_failure_at(tx, branch) or tx.created_at) >= ALERT_AGE_US
