@@ -9,6 +9,7 @@ import sys
 import time
 
 from tests.coordinator.sim.cluster import ClusterSimulation
+from tests.coordinator.sim.failing_pivots import FailingPivots, FailingPivotsInCluster
 from tests.coordinator.sim.flash_sales import FLASH_SALES
 from tests.coordinator.sim.joined_calls import JoinedCalls, JoinedCallsInCluster
 from tests.coordinator.sim.late_subscribers import LateSubscriber, LateSubscriberInCluster
@@ -34,6 +35,7 @@ def parse_arguments() -> tuple[argparse.Namespace, type[Simulation]]:
     parser.add_argument("--flash-sale", action="store_true", help="let coordinators defer Tries")
     parser.add_argument("--payments", action="store_true", help="wake and extend unpaid orders")
     parser.add_argument("--late-subscriber", action="store_true", help="subscribe during the run")
+    parser.add_argument("--failing-pivots", action="store_true", help="decide in place of pivots")
     arguments = parser.parse_args()
     kind = ClusterSimulation if arguments.cluster else Simulation
     if arguments.lost_commits:
@@ -48,6 +50,8 @@ def parse_arguments() -> tuple[argparse.Namespace, type[Simulation]]:
         kind = PaymentsInCluster if arguments.cluster else Payments
     if arguments.late_subscriber:
         kind = LateSubscriberInCluster if arguments.cluster else LateSubscriber
+    if arguments.failing_pivots:
+        kind = FailingPivotsInCluster if arguments.cluster else FailingPivots
     if arguments.flash_sale:
         if kind not in FLASH_SALES:
             parser.error("--flash-sale can be combined only with --cluster or --lost-commits")

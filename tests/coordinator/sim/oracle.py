@@ -241,7 +241,9 @@ class Oracle:
         self.check(not changed, "I3", f"{tx.xid} decided {tx.decision.name} after another")
         is_open = not tx.settled or any(b.state not in SETTLED for b in tx.branches)
         self.check((tx.due_at is None) != is_open, "L5", f"{tx.xid} has no due time")
-        lost = tx.due_at == NO_TIMER and not (tx.paused or tx.frozen or tx.is_in_doubt)
+        is_closing = any(branch.closed_for and branch.stuck for branch in tx.branches)
+        awaits_operator = tx.paused or tx.frozen or tx.is_in_doubt or is_closing
+        lost = tx.due_at == NO_TIMER and not awaits_operator
         self.check(not lost, "L5", f"{tx.xid} has no timer")
         self.check(not tx.frozen, "bug", f"{tx.xid} is frozen: {tx.frozen}")
         if before is not None:

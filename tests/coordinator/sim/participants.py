@@ -74,7 +74,7 @@ class Site:
 
     def handle(self, call: Call) -> Answer:
         """Process one call atomically."""
-        request = _request_of(call)
+        request = request_of(call)
         key = rules.key_of(request)
         row = self.fence.get(key)
         if row is None and self._refuses_once(key, call):
@@ -92,7 +92,7 @@ class Site:
 
     def complete(self, call: Call) -> Answer | None:
         """Complete a PENDING Try, unless it was cancelled or completed meanwhile."""
-        request = _request_of(call)
+        request = request_of(call)
         key = rules.key_of(request)
         try:
             row = rules.require_pending(key, self.fence.get(key), request.operation)
@@ -225,7 +225,8 @@ def _plan_of(call: Call) -> tuple[int, str]:
     return int(amount), outcome
 
 
-def _request_of(call: Call) -> sdk.IncomingCall:
+def request_of(call: Call) -> sdk.IncomingCall:
+    """Return a call as the SDK's rules receive it."""
     kind, operation = trypact.Kind[call.branch.kind.name], trypact.Operation[call.operation.name]
     request = sdk.IncomingCall(call.xid, call.branch_id, call.branch.action, kind, operation)
     return request._replace(

@@ -14,6 +14,7 @@ from tests.support.virtual_loop import StandaloneLoop
 
 POLICY = Policy(
     call_timeout_ms=200,
+    lost_pivot_call_ms=1_000,
     default_timeout_ms=2_000,
     backoff_base_ms=20,
     backoff_cap_ms=500,

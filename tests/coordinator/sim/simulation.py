@@ -71,6 +71,8 @@ class Simulation:
     option = ""
     oracle_type = Oracle
     site_type = Site
+    network_type = Network
+    chaos_type = Chaos
 
     def __init__(self, seed: int, jobs: int = 7, fault_rate: float | None = None) -> None:
         self.seed = seed
@@ -83,7 +85,7 @@ class Simulation:
         self.faults = Faults(self.rng, fault_rate)
         self.sites = {name: self.site_type(name, self.oracle) for name in SITES}
         self.networks = {
-            name: Network(site, self.faults, self._report, POLICY.call_timeout_ms)
+            name: self.network_type(site, self.faults, self._report, POLICY.call_timeout_ms)
             for name, site in self.sites.items()
         }
         self.jobs = draw_jobs(self.rng, jobs, BUSY_US)
@@ -153,7 +155,7 @@ class Simulation:
         self._check_end_state()
 
     async def _inject_faults(self) -> None:
-        await Chaos(self).run_all()
+        await self.chaos_type(self).run_all()
 
     async def _end(self) -> None:
         """Cancel all tasks, including those of crashed processes."""

@@ -18,6 +18,8 @@ MIXED = "mixed"
 SUBSCRIBERS = ("balance", "member")
 # The ids of the reservation and of the payment in an order that is paid later.
 STOCK, PAY = "stock", "pay"
+# The id of the pivot in a return.
+REFUND = "refund"
 
 
 class Job(NamedTuple):
@@ -163,6 +165,17 @@ def draw_payment(rng: random.Random, xid: str, busy_us: int) -> Job:
     if rng.random() < 0.3:
         branches.append(spec("ship", Kind.SAGA, "ok", PAY))
     return _job(rng, xid, branches, timeout_ms, busy_us)
+
+
+def draw_return(rng: random.Random, xid: str, busy_us: int) -> Job:
+    """Draw a return, whose pivot is a refund."""
+    stock, refund, mail = (f"{rng.choice(SITES)}.do" for _ in range(3))
+    branches = [
+        BranchSpec(STOCK, Kind.TCC, stock, plan(1)),
+        BranchSpec(REFUND, Kind.SAGA, refund, plan(1), (STOCK,), pivot=True),
+        BranchSpec("mail", Kind.MESSAGE, mail, plan(1), (REFUND,), DeliverOn.ANY),
+    ]
+    return _job(rng, xid, branches, 4_000, busy_us)
 
 
 def _draw_branch(
