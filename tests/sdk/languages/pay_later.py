@@ -242,14 +242,20 @@ class Shop(AsyncExitStack):
         return order
 
     async def begin(
-        self, order: Order, timeout_s: int = 1800, retry_for_s: int = 600, until: str = "begun"
+        self,
+        order: Order,
+        timeout_s: int = 1800,
+        retry_for_s: int = 600,
+        until: str = "begun",
+        *,
+        is_pivot: bool = False,
     ) -> bool:
         """Send the route's branches with other time limits; return whether the order is open."""
-        budget = {"retry_for_ms": retry_for_s * 1000}
+        options = {"pivot": True} if is_pivot else {"retry_for_ms": retry_for_s * 1000}
         branches = [
             {"action": "shop.hold"},
             {"action": "shop.place", "after": ["hold"]},
-            {"action": "shop.pay", "kind": "saga", "after": ["place"], **budget},
+            {"action": "shop.pay", "kind": "saga", "after": ["place"], **options},
         ]
         payload = {"payload": order.content | {"cents": CENTS}}
         body = {

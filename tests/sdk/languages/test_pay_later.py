@@ -616,6 +616,37 @@ async def test_pay_later_example_survives_crashes_during_calls_to_the_provider(s
 @pytest.mark.soak
 @pytest.mark.nginx
 @pytest.mark.parametrize(("language", "database"), SHOPS)
+async def test_operator_decides_for_an_external_pivot_unless_it_is_running(shop: Shop) -> None:
+    async def decide(order: Order, command: str, *ids: str) -> cli.Result:
+        arguments = (command, order.xid, *ids, "--for-pivot", "--reason", "by hand")
+        return await cli.run("tx", *arguments, server=shop.servers)
+
+    confirmed, cancelled, running = (shop.order(saved_card="good") for _ in range(3))
+    shop.provider.failing |= {confirmed.xid, cancelled.xid}
+    gate = shop.provider.add_gate(Gate(), "charge", running.xid)
+    for order in (confirmed, cancelled, running):
+        await shop.begin(order, is_pivot=True)
+    await until(lambda: min(shop.provider.calls[o.xid, "create"] for o in (confirmed, cancelled)))
+
+    for result in (
+        await decide(confirmed, "confirm", "hold", "place", "pay"),
+        await decide(cancelled, "cancel"),
+    ):
+        assert "The pivot pay had begun" in result.out, result.err
+    await gate.until_reached()
+    assert "PIVOT_SENT" in (await decide(running, "cancel")).error
+    gate.open()
+    shop.provider.failing.clear()
+
+    await shop.until_ending(confirmed, "paid", None)
+    await shop.until_ending(cancelled, "operator", None)
+    await shop.until_ending(running, *PAID)
+    assert (await cli.run("reconcile", server=shop.servers)).code == 0
+
+
+@pytest.mark.soak
+@pytest.mark.nginx
+@pytest.mark.parametrize(("language", "database"), SHOPS)
 async def test_pay_later_example_survives_random_kills(
     shop: Shop, database: str, postgres_server: PostgresServer, request: pytest.FixtureRequest
 ) -> None:

@@ -31,7 +31,12 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.transport import fence_wire
 
-from tests.sdk.languages.abilities import generated_values, local_pivots, participant_scenarios
+from tests.sdk.languages.abilities import (
+    failing_pivots,
+    generated_values,
+    local_pivots,
+    participant_scenarios,
+)
 from tests.sdk.languages.abilities.local_pivots import FAILED, GIVEN_UP, SAVED, Pivot
 from tests.sdk.languages.abilities.participant_scenarios import (
     BOOKING,
@@ -693,6 +698,11 @@ async def test_skipped_branch_rejects_its_completion_and_late_calls(
     ((status, details),) = library.query(row)
     assert (status, json.loads(details)) == ("CONFIRMED", {"skipped_from": "CONFIRM_PENDING"})
     assert library.effects(await closed(client, xid)) == CONFIRMED
+
+
+@ability("a skip closes the fence row without its handler", on_mysql=True)
+async def test_operator_decides_for_a_local_pivot_that_keeps_failing(library, client):
+    await failing_pivots.check_both_decisions(library, client)
 
 
 @ability("missing or outdated SQL routines are reported with their remedy", on_mysql=True)
