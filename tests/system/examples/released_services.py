@@ -128,6 +128,36 @@ tea|999|0
 "status":"paid"
 "status":"closed"
 """
+AFTER_CHECKOUT_START = """
+POSTGRES=postgresql://postgres@127.0.0.1:5432
+export DATABASE_URL=$POSTGRES/after_checkout
+export SHOP_URL=http://127.0.0.1:8081 PROVIDER_URL=http://127.0.0.1:8082
+psql -q $POSTGRES -c 'CREATE DATABASE after_checkout'
+cat $EXAMPLES/../sdk/go/sql/postgresql.sql schema.sql | psql -q $DATABASE_URL >/dev/null
+trypact dev >coordinator.log 2>&1 &
+uvicorn provider:app --port 8082 >provider.log 2>&1 &
+until curl -so /dev/null $PROVIDER_URL && trypact tx list &>/dev/null; do kill -0 $!; sleep 1; done
+uvicorn app:app --port 8081 >shop.log 2>&1 &
+until trypact participant list 2>/dev/null | grep -qw shop; do kill -0 $!; sleep 1; done
+until curl -so /dev/null $SHOP_URL; do kill -0 $!; sleep 1; done
+"""
+AFTER_CHECKOUT_COMMANDS = """
+while trypact tx list --open -o ids | grep -q .; do sleep 1; done
+psql -At $DATABASE_URL -c 'SELECT xid, state FROM orders ORDER BY xid' \\
+  -c 'SELECT state FROM periods' -c 'TABLE stock ORDER BY item'
+curl -s $PROVIDER_URL/dashboard | grep -o '"status":"[a-z]*"'
+"""
+AFTER_CHECKOUT_OUTPUT = """
+order-7-1|cancelled
+order-7-2|paid
+paid
+cup|2
+tea|998
+"status":"closed"
+"status":"captured"
+"status":"succeeded"
+"status":"captured"
+"""
 
 
 @dataclass(frozen=True)
@@ -286,7 +316,25 @@ def _payment(
     )
 
 
+def _after_checkout_blocks(tree: Path) -> list[Block]:
+    guide = sections(str(tree / "docs/how-to/after-the-checkout.md"))
+    *_, requests, responses = guide["Run the example"]
+    return [
+        Block("sh", AFTER_CHECKOUT_START),
+        Block("sh", requests.text.replace("localhost:8000", "$SHOP_URL")),
+        responses,
+        Block("sh", AFTER_CHECKOUT_COMMANDS),
+        Block("text", AFTER_CHECKOUT_OUTPUT),
+    ]
+
+
 SERVICES = {
+    "after-checkout": Example(
+        folders=("after_checkout",),
+        blocks=_after_checkout_blocks,
+        markers=("postgres",),
+        databases=("after_checkout",),
+    ),
     "file": Example(
         folders=("file",),
         blocks=_file_blocks,
