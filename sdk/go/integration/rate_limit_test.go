@@ -2,6 +2,7 @@ package integration
 
 import (
 	"context"
+	"crypto/rand"
 	"database/sql"
 	"encoding/json"
 	"fmt"
@@ -9,8 +10,10 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"trypact.example/trypact"
+	"trypact.example/trypact/trypacttest"
 )
 
 // declareLimits adds one action with these limits, and returns the text of its panic.
@@ -54,4 +57,24 @@ func TestRateLimitIsCheckedAsInTheSharedVectors(t *testing.T) {
 	if failure := declareLimits(t, vectors.Valid...); !strings.Contains(failure, "the same rate limit") {
 		t.Errorf("got %q for different limits", failure)
 	}
+}
+
+func TestAdvanceMovesARateLimit(t *testing.T) {
+	mail := must(trypact.NewParticipant(openPool(t), trypact.PostgreSQL, ""))
+	// One call in 200 s.
+	limit := trypact.WithRateLimit(trypact.RateLimit{Name: "smtp", PerSecond: 0.01, Requests: 2})
+	reminders := trypacttest.StandIn(mail, remindBuyer, succeed, limit)
+	env := trypacttest.Start(t, mail)
+	for range 3 {
+		request := trypact.Request{Name: "remind", Branches: []trypact.Branch{remindBuyer.With(rand.Text())}}
+		must(mail.Client.Execute(background, request))
+	}
+
+	var counts []int
+	for _, seconds := range []time.Duration{0, 120, 120, 240} {
+		env.Advance(seconds * time.Second)
+		counts = append(counts, len(reminders.Of(trypact.OperationDeliver)))
+	}
+
+	expectEqual(t, counts, 1, 1, 2, 3)
 }

@@ -3,8 +3,11 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
 import pg from "pg";
+import { z } from "zod";
 
-import { Participant, type RateLimit } from "../src/index.js";
+import { failureOf, hasStatus429 } from "../src/fence.js";
+import { messageAction, Participant, type RateLimit, RateLimited } from "../src/index.js";
+import { standIn, start } from "../src/testing.js";
 import { variable } from "./bank.js";
 
 const newPool = () => new pg.Pool({ connectionString: variable("POSTGRES_URL") });
@@ -34,4 +37,40 @@ test("rate limit is checked as in the shared vectors", () => {
   const payments = new Participant(newPool());
   payments.saga("payments.refund", { try: nothing, cancel: nothing, rateLimit: vectors.valid[0] });
   assert.throws(() => declare(vectors.valid[1], payments), /must have the same rateLimit/);
+});
+
+test("advance moves a rate limit", async (t) => {
+  const pool = newPool();
+  const mail = new Participant(pool);
+  const Remind = messageAction("mail.remind", { parse: z.int() });
+  // One call in 200 s.
+  const rateLimit = { name: "smtp", perSecond: 0.01, requests: 2 };
+  const reminders = standIn(mail, Remind, () => {}, { rateLimit });
+  const env = await start(mail);
+  t.after(() => env.stop().finally(() => pool.end()));
+  for (const number of [1, 2, 3]) await mail.client.execute("remind", [Remind.with(number)]);
+
+  const counts = [];
+  for (const seconds of [0, 120, 120, 240]) {
+    await env.advance(1000 * seconds);
+    counts.push(reminders.of("deliver").length);
+  }
+
+  assert.deepEqual(counts, [1, 1, 2, 3]);
+});
+
+test("error with the status 429 is a rate limit, and no failure of the handler", () => {
+  const failure = (fields: object) => new Error("", { cause: Object.assign(new Error(), fields) });
+  const forms = (status: number) =>
+    [{ status }, { statusCode: status }].flatMap((each) => [each, { response: each }]).map(failure);
+
+  assert.ok(forms(429).every(hasStatus429));
+  assert.ok(forms(429).every((error) => failureOf(error).error === "participant_error"));
+  assert.ok(![...forms(400), failure({ response: null }), undefined].some(hasStatus429));
+});
+
+test("delay of RateLimited is at least a second", () => {
+  const delays = [undefined, 0, NaN, 2500].map((delayMs) => new RateLimited({ delayMs }).delayMs);
+
+  assert.deepEqual(delays, [1000, 1000, 1000, 2500]);
 });

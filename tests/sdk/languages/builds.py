@@ -83,6 +83,11 @@ def go_events_command() -> list[str | Path]:
     return _go_command("go-events", GO_LIBRARY / "integration" / "events")
 
 
+def go_rate_limits_command() -> list[str | Path]:
+    """Build the service that calls a provider with a rate limit, and return its command."""
+    return _go_command("go-rate-limits", GO_LIBRARY / "integration" / "ratelimits")
+
+
 def go_orders_command() -> list[str | Path]:
     """Build the README's order service, and return its command."""
     return _go_command("go-orders", GO_ORDERS)
@@ -135,6 +140,12 @@ def typescript_events_command() -> list[str | Path]:
     """Build the service of the guide to reliable events, and return its command."""
     build_typescript()
     return [require("node")[0], TS_LIBRARY / "dist/test/events.js"]
+
+
+def typescript_rate_limits_command() -> list[str | Path]:
+    """Build the service that calls a provider with a rate limit, and return its command."""
+    build_typescript()
+    return [require("node")[0], TS_LIBRARY / "dist/test/rate-limits.js"]
 
 
 def typescript_orders_command() -> list[str | Path]:

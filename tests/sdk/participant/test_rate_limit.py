@@ -1,12 +1,13 @@
-"""The declaration of a rate limit."""
+"""The declaration of a rate limit, and its calls on the clock of the testing kit."""
 
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
-from trypact import Participant, RateLimit
+from trypact import Participant, RateLimit, RateLimited, message
 from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.testing import Environment, StandIn
 
 from tests.support.repository import ROOT
 
@@ -53,3 +54,22 @@ def test_add_command_has_the_rate_limits_of_external_steps_too(payments: Partici
     command = payments.add_command("URL")
 
     assert command.endswith("--rate-limit note:mail:0.5:1 --rate-limit refund:psp:8:3")
+
+
+async def test_advance_moves_a_rate_limit() -> None:
+    # One call in 200 s.
+    reminders = StandIn("mail.remind", rate_limit=RateLimit("smtp", 0.01, requests=2))
+    counts = []
+    async with Environment([reminders]) as env:
+        for number in range(3):
+            await env.execute("remind", [message("mail.remind", number)])
+
+        for seconds in (1, 120, 120, 240):
+            await env.advance(seconds=seconds)
+            counts.append(len(reminders.of("deliver")))
+
+    assert counts == [1, 1, 2, 3]
+
+
+def test_rate_limited_accepts_any_delay_that_a_provider_requests() -> None:
+    assert [RateLimited(after).after for after in (-1, 0, 2.5, 86_400)] == [1, 1, 2.5, 3600]

@@ -19,7 +19,7 @@ import sqlalchemy as sa
 import trypact
 import urllib3
 from trypact import errors
-from trypact._participant.calls.transient import is_transient
+from trypact._participant.calls.transient import is_rate_limit, is_transient
 
 from tests.support.servers.redis import RedisServer
 
@@ -94,6 +94,30 @@ async def test_only_outages_of_http_servers_are_temporary(
     assert not await is_temporary(get("htp://misspelt", LONG_S))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         assert await is_temporary(get(f"http://127.0.0.1:{silent.getsockname()[1]}", SHORT_S))
+
+
+@pytest.mark.parametrize("get", [by_httpx, by_async_httpx, by_requests, by_aiohttp, by_urllib])
+async def test_only_the_status_429_is_a_rate_limit(
+    get: Callable[[str, float], Awaitable[None]], url: str
+) -> None:
+    for path in ["429", "503", "400", "dropped"]:
+        (error,) = await asyncio.gather(get(f"{url}/{path}", LONG_S), return_exceptions=True)
+        assert isinstance(error, Exception)
+        assert is_rate_limit(error) == (path == "429"), path
+
+
+def test_rate_limit_is_recognised_in_the_error_of_a_providers_library() -> None:
+    class ProviderError(Exception):
+        http_status = 429
+
+    class Unreadable(Exception):
+        @property
+        def response(self) -> object:
+            raise RuntimeError("there is no response")
+
+    assert is_rate_limit(ExceptionGroup("", [Unreadable(), ProviderError()]))
+    assert is_transient(ProviderError())
+    assert not is_transient(Unreadable())
 
 
 async def test_only_outages_of_grpc_servers_are_temporary() -> None:

@@ -73,6 +73,10 @@ class InFlightLimit:
         self._timeout_share += ((now - sent_at) / timeout_us - self._timeout_share) * _WEIGHT
         self._position += (position - self._position) * _WEIGHT
 
+    def on_throttled(self, sent_at: int) -> None:
+        """Note an answer of a rate limit, so that the next result does not seem to end a stall."""
+        self._answered_until = max(self._answered_until, sent_at)
+
     def on_failure(self, sent_at: int, now: int, in_flight: int, *, is_overload: bool) -> None:
         """Lower the limit if failures are the rule, once for each round of calls.
 

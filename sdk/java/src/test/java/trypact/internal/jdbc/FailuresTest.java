@@ -1,17 +1,22 @@
 package trypact.internal.jdbc;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
+import feign.FeignException;
 import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse.BodyHandlers;
+import java.util.List;
 import org.junit.jupiter.api.Test;
+import org.springframework.http.HttpStatusCode;
+import org.springframework.web.client.HttpClientErrorException;
 
 class FailuresTest {
   record Status(String getCode) {}
@@ -49,5 +54,33 @@ class FailuresTest {
     } finally {
       server.stop(0);
     }
+  }
+
+  /** Has the form of the exceptions of a provider's library. */
+  @SuppressWarnings("serial")
+  public static class ProviderException extends Exception {
+    private final Integer statusCode;
+
+    ProviderException(Integer statusCode) {
+      this.statusCode = statusCode;
+    }
+
+    public Integer getStatusCode() {
+      return statusCode;
+    }
+  }
+
+  @Test
+  void onlyTheStatus429IsARateLimit() {
+    for (int status : List.of(429, 400)) {
+      var spring = new HttpClientErrorException(HttpStatusCode.valueOf(status));
+      var feign = new FeignException(status, "") {};
+      for (Exception cause : List.of(spring, feign, new ProviderException(status))) {
+        var error = new IllegalStateException(cause);
+        assertEquals(status == 429, Failures.hasStatus429(error), cause::toString);
+        assertEquals(status == 429 ? "participant_error" : "handler_failed", Failures.code(error));
+      }
+    }
+    assertFalse(Failures.hasStatus429(new ProviderException(null)));
   }
 }

@@ -1,0 +1,38 @@
+package trypact
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"testing"
+)
+
+type errorWithField struct{ HTTPStatusCode int }
+
+func (*errorWithField) Error() string { return "" }
+
+type errorWithMethod int
+
+func (errorWithMethod) Error() string         { return "" }
+func (e errorWithMethod) HTTPStatusCode() int { return int(e) }
+
+type errorWithResponse struct{ *http.Response }
+
+func (errorWithResponse) Error() string { return "" }
+
+func TestOnlyTheStatus429IsARateLimit(t *testing.T) {
+	for _, status := range []int{429, 400} {
+		response := &http.Response{StatusCode: status}
+		for _, err := range []error{&errorWithField{status}, errorWithMethod(status), errorWithResponse{response}} {
+			wrapped := fmt.Errorf("refund: %w", err)
+			if is429 := status == 429; hasStatus429(wrapped) != is429 || isHandlerFailure(wrapped) == is429 {
+				t.Errorf("%#v is classified wrongly", err)
+			}
+		}
+	}
+	for _, err := range []error{nil, errors.New("429"), errorWithResponse{}, (*errorWithField)(nil)} {
+		if hasStatus429(err) {
+			t.Errorf("%#v has no status", err)
+		}
+	}
+}
