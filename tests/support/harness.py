@@ -68,6 +68,13 @@ class Harness:
         self.registry: Any = registry_pb2_grpc.RegistryServiceStub(self.channel)
         self.admin: Any = admin_pb2_grpc.AdminServiceStub(self.channel)
 
+    async def declare_rate_limit(self, verb: str, name: str, per_second: float) -> None:
+        """Register the scripted participant again, with a rate limit for one action."""
+        request = registration(self.participant.endpoint)
+        (action,) = (each for each in request.actions if each.verb == verb)
+        action.rate_limit.name, action.rate_limit.per_second = name, per_second
+        await self.registry.Register(request)
+
     async def register(
         self, endpoint: str, participant: str = "inventory", call_timeout_ms: int = 0
     ) -> None:

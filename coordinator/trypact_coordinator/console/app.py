@@ -25,6 +25,7 @@ from trypact_coordinator.console.pages.coordinators import coordinators
 from trypact_coordinator.console.pages.history import history
 from trypact_coordinator.console.pages.overview import overview
 from trypact_coordinator.console.pages.participants import participants
+from trypact_coordinator.console.pages.pause import run_pause, show_pause
 from trypact_coordinator.console.pages.sign_in import show_sign_in, sign_in, sign_out
 from trypact_coordinator.console.pages.transaction import transaction
 from trypact_coordinator.console.pages.transactions import transactions
@@ -81,6 +82,8 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
             route("/bulk/job", show_bulk, scope="operator"),
             route("/bulk/job", control_bulk, "POST", scope="operator"),
             route("/participants", participants),
+            route("/participants/{command}", show_pause, scope="operator"),
+            route("/participants/{command}", run_pause, "POST", scope="operator"),
             route("/coordinators", coordinators),
             route("/audit", audit, scope="admin"),
             route("/audit.csv", download_audit, scope="admin"),

@@ -26,12 +26,12 @@ async def read_form(request: Request) -> dict[str, str]:
     return dict(parse_qsl(body.decode(errors="replace")))
 
 
-def reason_error(reason: str) -> str:
+def reason_error(reason: str, shown_in: str = "timeline") -> str:
     """Return why the coordinator would reject the reason of a command; "" if it is valid."""
     size = len(reason.encode())
     if size > REASON_BYTES_MAX:
         return f"Shorten the reason from {size} to {REASON_BYTES_MAX} bytes."
-    return "" if reason else "Enter a reason. The timeline shows it."
+    return "" if reason else f"Enter a reason. The {shown_in} shows it."
 
 
 def own_address(address: str) -> str:

@@ -30,7 +30,7 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from tests.support.cli import run
 from tests.support.console import console_at, console_of, execute_until_stuck
 from tests.support.failing_pivot import Refunds
-from tests.support.harness import Harness, branch, run_harness
+from tests.support.harness import MESSAGE, Harness, branch, run_harness
 from tests.support.marks import soak_except
 from tests.support.scripted_participant import ok, refuses, says
 from tests.support.servers.process import free_port
@@ -204,6 +204,37 @@ async def test_failing_pivot_is_decided_in_a_dialog(open_page: Open, tmp_path: P
         await expect(page.get_by_role("status")).to_contain_text("Decided: Confirm.")
         await update_until(page, page.get_by_role("heading", name="x Confirmed"))
         await expect(page.locator(".timeline")).to_contain_text("ada: refunded by hand")
+        await page.close()
+
+
+async def test_rate_limit_is_paused_and_resumed_in_a_dialog(open_page: Open) -> None:
+    settings = RuntimeSettings(heartbeat_timeout_ms=900_000)
+    async with run_harness(settings=settings) as harness, console_of(harness) as url:
+        await harness.declare_rate_limit("tell", "mail", 2)
+        page = await open_page(f"{url}/participants")
+        card = page.locator("#inventory")
+        await expect(card).to_contain_text("inventory/mail allows 2 requests a second")
+
+        await page.get_by_role("link", name="Pause inventory/mail").click()
+        dialog = page.get_by_role("dialog", name="Pause inventory/mail")
+        await expect(dialog).to_contain_text("Unpaid orders keep their stock until the pause ends")
+        await dialog.get_by_label("Reason").fill(f"maintenance {SCRIPT}")
+        await page.keyboard.press("Enter")
+        await expect(card).to_contain_text("inventory/mail is paused")
+        await page.wait_for_load_state()
+
+        await harness.execute(branch("note", MESSAGE), xid="held")
+        await update_until(page, card.get_by_text("now of at least 1 call"))
+        await page.get_by_role("link", name="Resume inventory/mail").click()
+        await page.get_by_role("dialog").get_by_label("Reason").fill("it is over")
+        await page.keyboard.press("Enter")
+        await expect(card).to_contain_text("inventory/mail allows 2 requests a second")
+        await harness.coordinator._driver.wait("held", lambda tx: not tx.is_open)
+
+        await page.goto(f"{url}/audit?command=limit")
+        rows = page.locator("tbody tr")
+        await expect(rows).to_contain_text(["it is over", f"maintenance {SCRIPT}"])
+        await expect(rows).to_contain_text(["mail: reset", "mail: paused"])
         await page.close()
 
 
@@ -560,6 +591,7 @@ async def test_pages_are_accessible_and_fit_the_window(
         "/transactions?view=waiting",
         "/history?label=order&value=17",
         "/participants",
+        "/participants/pause?participant=inventory",
         "/coordinators",
         "/audit",
         "/sign-in",

@@ -70,7 +70,8 @@ async def crawl(client: httpx.AsyncClient) -> set[tuple[str, str]]:
             waiting.append(("GET", response.headers["location"], {}))
         elif "html" in response.headers["content-type"]:
             waiting += requests_of(response.text)
-    return {(kind[0], re.sub(r"^/command/.*", "/command/{name}", kind[1])) for kind in seen}
+    patterns = {"/command": "/command/{name}", "/participants": "/participants/{command}"}
+    return {(method, patterns.get(path.rpartition("/")[0], path)) for method, path, *_ in seen}
 
 
 @pytest.mark.nginx

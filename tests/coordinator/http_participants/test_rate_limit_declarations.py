@@ -35,6 +35,9 @@ async def test_command_stores_a_rate_limit_and_removes_it_when_it_is_omitted(
 ) -> None:
     await deployment.add(service.url, "--rate-limit use:psp:0.5:3")
     assert await stored_limits(deployment) == {"use": RateLimit("psp", 0.5, 3)}
+    (listed,) = await deployment.json("participant list")
+    assert listed["actions"][0]["rate_limit"] == {"name": "psp", "per_second": 0.5, "requests": 3}
+    assert "use (tcc) under psp" in (await deployment.command("participant list -o wide")).out
 
     await deployment.add(service.url)
     assert await stored_limits(deployment) == {}

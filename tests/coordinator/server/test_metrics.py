@@ -119,6 +119,24 @@ async def test_metrics_count_transactions_calls_and_commits(
     assert metrics("coordinator_epoch") == 1
 
 
+async def test_metrics_show_the_rate_and_the_queue_of_a_limit(harness: CoordinatorProcess) -> None:
+    labels = {"participant": "inventory", "limit": "inventory/mail"}
+    await harness.declare_rate_limit("tell", "mail", 2.5)
+    idle = await harness.scrape()
+
+    await harness.admin.SetRateLimit(
+        admin_pb2.SetRateLimitRequest(participant="inventory", per_second=0)
+    )
+    for xid in ("first", "second"):
+        await harness.execute(branch("note", MESSAGE), xid=xid)
+    paused = await harness.scrape()
+
+    names = ("requests_per_second", "queue_length", "queue_age_seconds")
+    assert [idle(f"rate_limit_{name}", **labels) for name in names] == [2.5, 0, 0]
+    rate, length, age = (paused(f"rate_limit_{name}", **labels) for name in names)
+    assert (rate, length, bool(age)) == (0, 2, True)
+
+
 async def test_metrics_count_failed_transactions_apart_from_refused_ones(
     harness: CoordinatorProcess,
 ) -> None:
@@ -222,6 +240,7 @@ async def test_exported_metrics_match_their_definitions(
     )
     with pytest.raises(grpc.aio.AioRpcError):
         await harness.execute(branch(action="ghost.act"), xid="refused")
+    await harness.declare_rate_limit("tell", "mail", 2)
 
     metrics = await harness.scrape()
 

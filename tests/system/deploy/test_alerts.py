@@ -23,6 +23,7 @@ AVAILABLE = "trypact_participant_available{participant=inventory}"
 REJECTIONS = "trypact_participant_outage_rejections{participant=inventory}"
 OUTBOX_AGE = "trypact_outbox_oldest_message_age_seconds{trypact_name=orders}"
 RELAY_UP = "trypact_relay_up{trypact_name=orders}"
+LIMIT_AGE = "trypact_rate_limit_queue_age_seconds{participant=inventory,limit=inventory/psp}"
 LOOKUPS = "trypact_topic_lookups_total"
 PENDING_TRIES = "trypact_branch_attempts_total{operation=try,outcome=pending}"
 CANCELLING_AGE = "trypact_oldest_open_transaction_age_seconds{state=cancelling}"
@@ -77,6 +78,8 @@ HEALTHY: Series = {
     # Some polls overtake their webhooks.
     LAST_WAKE: "0+10x90",
     LAST_POLLED: "5+10x90",
+    # A backlog of 14 minutes.
+    LIMIT_AGE: "240+10x60 0+0x29",
     # A fault of less than a minute.
     "trypact_participant_unresponsive{participant=inventory}": "0 0 1 1 0+0x86",
 }
@@ -213,6 +216,10 @@ FAULTS: dict[str, tuple[Series, str]] = {
         {"trypact_transactions_rejected_total{reason=UNAUTHENTICATED}": "0+0x30 0+99x59"},
         "50% of the initiators' requests are rejected.",
     ),
+    "TrypactRateLimitBacklog": (
+        {LIMIT_AGE: "360+10x90"},
+        "Calls have waited for the rate limit inventory/psp for 16m 0s.",
+    ),
     "TrypactJournalCommitSlow": (
         {
             "trypact_journal_commit_seconds_bucket{le=0.005}": "0+0x90",
@@ -231,6 +238,7 @@ ALERT_LABELS = {
     "TrypactParticipantUnresponsive": {"participant": "inventory"},
     "TrypactOrphanedReservations": {"participant": "inventory"},
     "TrypactFenceCleanupLags": {"participant": "inventory"},
+    "TrypactRateLimitBacklog": {"participant": "inventory", "limit": "inventory/psp"},
     "TrypactOutboxDelayed": {"trypact_name": "orders"},
     "TrypactOutboxMetricsMissing": {"trypact_name": "orders"},
     "TrypactRelayDown": {"trypact_name": "orders"},

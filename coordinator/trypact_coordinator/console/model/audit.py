@@ -8,7 +8,13 @@ from trypact.v1 import access_pb2
 from trypact_coordinator.console.model.commands import COMMANDS
 
 _OF_TRANSACTIONS = {command.subcommand for command in COMMANDS.values()} | {"read payloads"}
-_OF_PARTICIPANTS = {"register endpoint", "remove instance", "remove participant", "rotate call key"}
+_OF_PARTICIPANTS = {
+    "limit",
+    "register endpoint",
+    "remove instance",
+    "remove participant",
+    "rotate call key",
+}
 # The titles of the buttons, by the names in the audit log.
 TITLES = {each.name: each.title for each in COMMANDS.values() if each.name == each.subcommand}
 # Suggestions for the filter.

@@ -5,6 +5,8 @@ from itertools import zip_longest
 
 from trypact.v1 import admin_pb2, registry_pb2
 
+from trypact_coordinator.console.model.rate_limits import Switch, switches
+
 
 @dataclass(frozen=True)
 class Interval:
@@ -39,12 +41,19 @@ class ParticipantRow:
         )
 
     @property
+    def switches(self) -> list[Switch]:
+        """The ways in which an operator can pause or resume its calls."""
+        return switches(self.participant)
+
+    @property
     def problem(self) -> str:
         """Why its transactions are delayed; "" if they are not."""
         if not self.live_instances:
             return "no live instance"
         if self.participant.is_unresponsive:
             return "does not respond"
+        if paused := [each.name for each in self.switches if each.is_paused]:
+            return f"{', '.join(paused)} paused" if all(paused) else "paused"
         # The current interval may have no saved calls yet.
         if [each.tone for each in self.intervals[-2:] if each.calls][-1:] == ["bad"]:
             return "calls fail"

@@ -24,5 +24,9 @@ async def participants(site: Site, request: Request) -> Response:
         traffic = admin_pb2.GetTrafficResponse()
     rows = participant_rows(registry, traffic)
     return site.renderer.page(
-        request, "participants", now=micros(registry, "now"), participants=rows
+        request,
+        "participants",
+        now=micros(registry, "now"),
+        participants=rows,
+        is_unconfirmed="unconfirmed" in request.query_params,
     )

@@ -3,7 +3,7 @@
 import msgspec
 
 from trypact_coordinator.core.transaction import Kind
-from trypact_coordinator.ports import Instance
+from trypact_coordinator.ports import Instance, RateLimit
 from trypact_coordinator.runtime.participants.participant_instances import (
     CleanupReport,
     ParticipantInstances,
@@ -20,6 +20,7 @@ class ParticipantView(msgspec.Struct, frozen=True):
     live: frozenset[str]
     topics: tuple[tuple[str, str], ...] = ()
     call_timeouts_ms: tuple[tuple[str, int], ...] = ()
+    rate_limits: tuple[tuple[str, RateLimit], ...] = ()
     # How far the clock of the live instance with the largest difference is ahead of this one.
     clock_ahead_us: int = 0
     # Transactions with a reservation that no Confirm or Cancel will end.
@@ -50,6 +51,7 @@ def view_of(name: str, participant: ParticipantInstances, now: int) -> Participa
         ),
         topics=tuple(participant.topics.items()),
         call_timeouts_ms=tuple(participant.call_timeouts_ms.items()),
+        rate_limits=tuple(participant.rate_limits.items()),
         clock_ahead_us=max(
             (each.clock_ahead_us for each in participant.live_heartbeats(now)),
             key=abs,

@@ -120,7 +120,26 @@ METRICS = {
         ("participant",),
     ),
     "trypact_participant_queue_length": Metric(
-        MetricType.GAUGE, "Calls queued for a participant.", ("participant",)
+        MetricType.GAUGE,
+        "Calls queued for a participant, without those that wait for a rate limit.",
+        ("participant",),
+    ),
+    "trypact_rate_limit_requests_per_second": Metric(
+        MetricType.GAUGE,
+        "The rate that a limit allows now; 0 during a pause. `limit` is PARTICIPANT/NAME, or "
+        "PARTICIPANT for the rate that an operator has set for all its calls.",
+        ("participant", "limit"),
+    ),
+    "trypact_rate_limit_queue_length": Metric(
+        MetricType.GAUGE,
+        "Calls that wait for a rate limit in the memory of all coordinators. A long backlog has "
+        "further calls in the journal.",
+        ("participant", "limit"),
+    ),
+    "trypact_rate_limit_queue_age_seconds": Metric(
+        MetricType.GAUGE,
+        "For how long calls have waited for a rate limit without a break, at any coordinator.",
+        ("participant", "limit"),
     ),
     "trypact_participant_unresponsive": Metric(
         MetricType.GAUGE,
