@@ -18,7 +18,7 @@ import pytest
 import trypact
 from trypact import message, notice, saga, tcc
 from trypact._clock import now_us
-from trypact._protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, SHARED_RESULTS_MAX
+from trypact._protocol.limits import RESULT_BYTES_MAX
 from trypact._protocol.signatures import key_of, signed_headers
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Kind, Operation
@@ -36,14 +36,12 @@ from tests.sdk.languages.abilities import (
     generated_values,
     local_pivots,
     participant_scenarios,
+    shared_results,
 )
 from tests.sdk.languages.abilities.local_pivots import FAILED, GIVEN_UP, SAVED, Pivot
 from tests.sdk.languages.abilities.participant_scenarios import (
-    BOOKING,
     CANCELLED,
     CONFIRMED,
-    FIELDS,
-    ID,
     READ,
     TABLE,
     TOOLS,
@@ -411,44 +409,12 @@ async def test_new_release_uses_defaults_and_never_reads_a_missing_number_as_zer
         assert library.effects(verb) == CANCELLED
 
 
-# The SQL routines search a body for the first two names.
-STEPS = ["payload", "metadata", "__proto__", *map(str, range(SHARED_RESULTS_MAX - 3))]
-
-
 @ability("results of earlier steps")
 @pytest.mark.usefixtures("python")
 async def test_every_operation_reads_shared_results(
     library: Participants, client: trypact.Client
 ) -> None:
-    with pytest.raises(trypact.TransactionCancelled, match="empty"):
-        await run(
-            client,
-            echo("flight"),
-            saga(READ, ["flight"], after=["flight"]),
-            saga("python.echo", id="car", after=["read"], share_result=True),
-            message(READ, ["flight", "car"], id="mail", on="cancel", after=["flight", "car"]),
-            xid="trip",
-        )
-    check_received(library, "trip", ["flight"], "try", "cancel", "deliver")
-
-    async def fails(xid: str, step: trypact.Branch) -> None:
-        with pytest.raises(trypact.TransactionFailed):
-            await run(client, step, saga(READ, ["car"], after=["car"]), xid=xid)
-        check_received(library, xid, [])
-
-    await asyncio.gather(
-        fails("private", echo("car", is_shared=False)),
-        fails("no-number", echo("car", BOOKING.replace('"id"', '"other"'))),
-        fails("fraction", echo("car", BOOKING.replace(ID, "5.9"))),
-    )
-    options = {"Go": "ShareResult", "Java": "shareResult", "TypeScript": "shareResult"}
-    option = options.get(library.column, "share_result")
-    await until(lambda: f"that branch needs {option}" in library.service.process.output)
-
-    if library.column in TOOLS:
-        await run(client, message("library.initiate", BOOKING.encode()))
-        for xid in ("one-shot", "interactive"):
-            check_received(library, xid, ["echo"], "try")
+    await shared_results.check_each_operation(library, client)
 
 
 @ability("the largest payload with the largest shared results", on_mysql=True)
@@ -456,15 +422,7 @@ async def test_every_operation_reads_shared_results(
 async def test_participant_reads_the_largest_call(
     library: Participants, client: trypact.Client
 ) -> None:
-    # It is too deep for MariaDB's JSON, and has twice its size in a call.
-    start = f'{{{FIELDS},"payload":{"[" * 60}{"]" * 60},"metadata":"'
-    result = start + '\\"' * ((RESULT_BYTES_MAX - len(start) - 2) // 2) + '"}'
-    payload = json.dumps(STEPS).encode().ljust(PAYLOAD_BYTES_MAX)
-
-    steps = [echo(step, result) for step in STEPS]
-    xid = await run(client, *steps, tcc(READ, payload, after=STEPS))
-
-    check_received(library, xid, STEPS, "try", "confirm")
+    await shared_results.check_largest_call(library, client)
 
 
 @ability("results of later steps in a Confirm")
@@ -472,23 +430,7 @@ async def test_participant_reads_the_largest_call(
 async def test_confirm_reads_the_results_of_its_followers_that_fit(
     library: Participants, client: trypact.Client
 ) -> None:
-    start = f'{{{FIELDS},"padding":"'
-    large = start + '\\"' * ((RESULT_BYTES_MAX - len(start) - 2) // 2) + '"}'
-    seats = [f"seat-{number}" for number in range(SHARED_RESULTS_MAX + 2)]
-    results = {**dict.fromkeys(seats, large), "pay": BOOKING}
-
-    def order(*read: str) -> list[trypact.Branch]:
-        payload = json.dumps(read).encode().ljust(PAYLOAD_BYTES_MAX)
-        followers = [echo(step, result, after=["order"]) for step, result in results.items()]
-        return [tcc(READ, payload, id="order"), *followers]
-
-    fitting = [*seats[:SHARED_RESULTS_MAX], "pay"]
-    check_received(library, await run(client, *order(*fitting)), fitting, "confirm")
-    await run(client, *order())
-
-    stuck = await client.execute("order", order(seats[-1]), wait_until="decided")
-    await until(lambda: "was omitted from this call" in library.service.process.output)
-    check_received(library, stuck.xid, [])
+    await shared_results.check_followers(library, client)
 
 
 @ability("a result that is too large fails its Try with the reason")
