@@ -21,6 +21,7 @@
     │   ├── NotDecided
     │   ├── TryUnsettled
     │   ├── PivotSent
+    │   │   └── PivotRunning
     │   ├── NotExtendable
     │   ├── BranchSettled
     │   ├── CauseChanged
@@ -221,6 +222,10 @@ class PivotSent(CallerError):
     """The pivot was sent, so only its answer can decide this transaction."""
 
     reason = "PIVOT_SENT"
+
+
+class PivotRunning(PivotSent):
+    """A call of the pivot is running or queued, and may take effect."""
 
 
 class NotExtendable(CallerError):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from trypact._command_line.durations import write_ms
 
 from trypact_coordinator.core.draft import Draft
-from trypact_coordinator.core.errors import PivotSent
+from trypact_coordinator.core.errors import PivotRunning, PivotSent
 from trypact_coordinator.core.events import ClosePivotCommand, DecideCommand, PivotLeftOpen, Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.core.reconciliation import assume_pivot_refused, assume_tried
@@ -112,7 +112,7 @@ def _unfinished_command(tx: Transaction, decision: Decision) -> PivotSent:
 def _require_failed_handler(draft: Draft, pivot: Branch) -> None:
     subject, participant = f"the pivot {pivot.spec.id}", pivot.spec.participant
     if pivot.in_flight:
-        raise PivotSent(
+        raise PivotRunning(
             f"a call of {subject} is running or queued, and may take effect. Pause the "
             "transaction, and repeat the command when that call has ended"
         )

@@ -5,7 +5,7 @@ import contextlib
 
 from msgspec.structs import replace
 
-from trypact_coordinator.core.errors import SkipUnacknowledged
+from trypact_coordinator.core.errors import PivotRunning, SkipUnacknowledged
 from trypact_coordinator.core.events import (
     ClosePivotCommand,
     DecideCommand,
@@ -66,9 +66,6 @@ class PivotCloser:
         found = _DECISION_OF_ROW.get(await self._read_status(tx, pivot))
         if found and not (row := await self._skip(tx, pivot, found)).closed:
             return await self._apply_answer(tx, pivot, row)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CALL_WAIT_S):
-                await self._driver.wait(xid, _has_no_call_of_pivot)
         closing = ClosePivotCommand(
             command.actor,
             command.reason,
@@ -77,11 +74,23 @@ class PivotCloser:
             found_closed_for=found,
             audit=command.audit,
         )
-        tx = await self._driver.request(xid, closing)
+        tx = await self._end_calls(xid, closing)
         if (pivot := unanswered_pivot(tx)) is None:
             return None
         row = await self._skip(tx, pivot, command.decision)
         return row if row.closed else await self._apply_answer(tx, pivot, row)
+
+    async def _end_calls(self, xid: str, command: ClosePivotCommand) -> Transaction:
+        """Pass the command to the core between two calls, which may follow each other quickly."""
+        ends_at = asyncio.get_running_loop().time() + _CALL_WAIT_S
+        while True:
+            with contextlib.suppress(PivotRunning):
+                return await self._driver.request(xid, command)
+            try:
+                async with asyncio.timeout_at(ends_at):
+                    await self._driver.wait(xid, _has_no_call_of_pivot)
+            except TimeoutError:
+                return await self._driver.request(xid, command)
 
     async def _read_status(self, tx: Transaction, pivot: Branch) -> FenceStatus | None:
         own = replace(tx, branches=(pivot,))
