@@ -71,7 +71,8 @@ def turn_granted(draft: Draft, event: TurnGranted) -> None:
 
 def was_never_tried(tx: Transaction, branch: Branch) -> bool:
     """Whether no Try of a branch was sent, so that the fence answers a Cancel without a handler."""
-    if branch.tried or tx.recovered:
+    # A restart sets this instant for each Try that it may have interrupted.
+    if branch.tried or branch.try_may_run_until:
         return False
     return not any(
         entry.kind is EntryKind.OMITTED

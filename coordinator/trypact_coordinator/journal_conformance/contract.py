@@ -49,6 +49,8 @@ from trypact_coordinator.ports import (
     Pruned,
     PruneScope,
     Query,
+    RateOverride,
+    RateSchedule,
     Token,
     TrafficCounts,
     TrafficInterval,
@@ -601,3 +603,16 @@ async def test_objects_of_different_classes_can_have_the_same_key(journal: Journ
 
     stored = [await journal.objects.all(kind) for kind in (Instance, Token, Alert)]
     assert stored == [[bank], [], [alert]]
+
+
+async def test_only_one_change_of_a_rate_schedule_succeeds(journal: Journal) -> None:
+    pause, first = RateOverride("bank", 0.0), RateSchedule("bank/api", T0, 0.001, T0 - 1)
+    await journal.objects.save(pause)
+    assert await journal.objects.compare_and_set(None, first)
+    rivals = [replace(first, free_at=T0 + n, per_second=7.3) for n in (1, 2)]
+
+    changed = [await journal.objects.compare_and_set(first, each) for each in rivals]
+
+    assert changed == [True, False]
+    assert await journal.objects.all(RateSchedule, "bank/api") == rivals[:1]
+    assert await journal.objects.all(RateOverride) == [pause]

@@ -116,7 +116,7 @@ class CrashableCoordinator:
         policy: Policy,
         settings: RuntimeSettings,
         trace: Callable[[str], None],
-        on_sent: Callable[[CrashableCoordinator], None] = lambda process: None,
+        on_sent: Callable[[CrashableCoordinator, Call], None] = lambda process, call: None,
         origin_us: int = 0,
         fence_handlers: Mapping[str, FenceHandler] | None = None,
     ) -> None:
@@ -210,4 +210,4 @@ class _CrashableTransport(LoopbackTransport):
                 done(call, answer)
 
         super().send(call, endpoint, on_answer)
-        process.on_sent(process)
+        process.on_sent(process, call)

@@ -31,7 +31,7 @@ class StandIn[RequestT = Any]:
             or PENDING, or raises Refuse or RetryLater. By default, the call succeeds without a
             result. Confirm and Cancel always succeed.
         topics: the topics to which the action subscribes.
-        **options: `strict` and `call_timeout`, as for `Participant.tcc`.
+        **options: `strict`, `call_timeout` and `rate_limit`, as for `Participant.tcc`.
 
     >>> from trypact.testing import Environment, StandIn
     >>> payments = StandIn("account.pay", lambda payment: {"receipt": 7})

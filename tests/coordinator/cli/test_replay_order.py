@@ -61,3 +61,15 @@ def test_replayer_stops_when_every_operation_returns_retry() -> None:
     Replayer(lambda page: [retry], lambda: None).run(operations)
 
     assert sum(each.result is not None for each in operations) == RETRIES_IN_A_ROW_MAX
+
+
+def test_replayer_repeats_a_page_that_has_only_waited_for_a_rate_limit() -> None:
+    repaired, pages = Result(outcome=admin_pb2.REPAIR_OUTCOME_REPAIRED), []
+
+    def send(page: list[dict[str, Any]]) -> list[Result]:
+        pages.append([item["xid"] for item in page])
+        return [] if len(pages) % 2 else [repaired]
+
+    Replayer(send, lambda: None).run([move("x", 1), move("y", 1)])
+
+    assert pages == [["x"], ["x"], ["y"], ["y"]]

@@ -38,7 +38,15 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
     paused,
     write,
 )
-from trypact_coordinator.ports import Alert, Instance, Journal, Query, Token, WriteStatus
+from trypact_coordinator.ports import (
+    Alert,
+    Instance,
+    Journal,
+    Query,
+    RateOverride,
+    Token,
+    WriteStatus,
+)
 
 from tests.support.servers.sql import ERRORS, execute
 
@@ -249,6 +257,7 @@ async def content(url: str) -> list[Any]:
     found += [
         await journal.objects.all(Token),
         await journal.objects.all(Alert),
+        await journal.objects.all(RateOverride),
     ]
     found.append(await journal.audit.rows_before((9, 9), 9))
     await journal.close()
@@ -270,6 +279,7 @@ async def test_copy_has_same_content_as_journal(
         await journal.audit.write(AuditEntry(at, "ada", "pause"))
     await journal.audit.prune(1, 10, 3)
     await journal.objects.compare_and_set(None, Alert("bank.pay", "bank.pay fails", 1))
+    await journal.objects.save(RateOverride("bank", 0.0))
     # One transaction is reduced to its outcome.
     old = closed(decided(created("old")))
     await journal.append([write(created("old"))])

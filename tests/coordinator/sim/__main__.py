@@ -16,6 +16,7 @@ from tests.coordinator.sim.late_subscribers import LateSubscriber, LateSubscribe
 from tests.coordinator.sim.lost_commits import LostCommits
 from tests.coordinator.sim.oracle import OracleFailed
 from tests.coordinator.sim.payments import Payments, PaymentsInCluster
+from tests.coordinator.sim.rate_limits import RateLimited, RateLimitedInCluster
 from tests.coordinator.sim.restores import RestoredParticipant
 from tests.coordinator.sim.simulation import Simulation
 from tests.coordinator.sim.unmarked_restores import UnmarkedRestore
@@ -34,6 +35,7 @@ def parse_arguments() -> tuple[argparse.Namespace, type[Simulation]]:
     parser.add_argument("--joined-calls", action="store_true", help="let services call services")
     parser.add_argument("--flash-sale", action="store_true", help="let coordinators defer Tries")
     parser.add_argument("--payments", action="store_true", help="wake and extend unpaid orders")
+    parser.add_argument("--rate-limits", action="store_true", help="limit and pause participants")
     parser.add_argument("--late-subscriber", action="store_true", help="subscribe during the run")
     parser.add_argument("--failing-pivots", action="store_true", help="decide in place of pivots")
     arguments = parser.parse_args()
@@ -48,6 +50,8 @@ def parse_arguments() -> tuple[argparse.Namespace, type[Simulation]]:
         kind = JoinedCallsInCluster if arguments.cluster else JoinedCalls
     if arguments.payments:
         kind = PaymentsInCluster if arguments.cluster else Payments
+    if arguments.rate_limits:
+        kind = RateLimitedInCluster if arguments.cluster else RateLimited
     if arguments.late_subscriber:
         kind = LateSubscriberInCluster if arguments.cluster else LateSubscriber
     if arguments.failing_pivots:

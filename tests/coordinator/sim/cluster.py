@@ -198,6 +198,7 @@ class ClusterProcess(Process):
             run.sent,
             run.settings,
             fence_handlers,
+            run.policy,
         )
 
     async def start(self) -> bool:
@@ -365,14 +366,14 @@ class ClusterSimulation(Simulation):
         """Return the connection between two coordinators."""
         return self._links[frozenset((process.name, other.name))]
 
-    def sent(self, process: CrashableCoordinator) -> None:
+    def sent(self, process: CrashableCoordinator, call: Call) -> None:
         """Check that a coordinator without acknowledged heartbeats sends no calls."""
         assert isinstance(process, ClusterProcess)
         if renewed_us := process.journal.cluster.renewed_us:
             waited_us = self.loop.now_us - renewed_us
             message = f"{process.name} sent a call {waited_us} us after its last heartbeat"
             self.oracle.check(waited_us <= 1000 * LEASE_MS, "lease", message)
-        super().sent(process)
+        super().sent(process, call)
 
     # ------------------------------------------------------------ faults
 

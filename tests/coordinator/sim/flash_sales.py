@@ -6,6 +6,7 @@ A run has too few transactions to raise a rate, so the rates also count answers 
 import asyncio
 
 from trypact.testing._crashable_coordinator import CrashableCoordinator
+from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.runtime.dispatch.refusal_rates import RECENT_TRIES
 from trypact_coordinator.server.explain.progress import deferred_branches
 
@@ -53,13 +54,13 @@ class FlashSale(Simulation):
             rates.on_first_try(f"{site}.do", is_refused=site in refusing)
         self.note(f"{process.name} tries {refusing} first")
 
-    def sent(self, process: CrashableCoordinator) -> None:
+    def sent(self, process: CrashableCoordinator, call: Call) -> None:
         coordinator = process.coordinator
         for tx in filter(None, (coordinator._driver.peek(job.spec.xid) for job in self.jobs)):
             if not (tx.is_in_doubt or tx.epoch != coordinator._driver.epoch):
                 deferred = deferred_branches(tx, coordinator.clock.now())
                 self.deferred.update((tx.xid, branch.spec.id) for branch in deferred)
-        super().sent(process)
+        super().sent(process, call)
 
 
 class FlashSaleInCluster(FlashSale, ClusterSimulation):

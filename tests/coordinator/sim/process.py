@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 
 from trypact.testing._crashable_coordinator import CrashableCoordinator
 from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.transport.loopback import EndpointHandler, FenceHandler
 
@@ -53,11 +54,12 @@ class Process(CrashableCoordinator):
         networks: Mapping[str, EndpointHandler],
         rng: random.Random,
         note: Callable[[str], None],
-        sent: Callable[[CrashableCoordinator], None],
+        sent: Callable[[CrashableCoordinator, Call], None],
         settings: RuntimeSettings = SETTINGS,
         fence_handlers: Mapping[str, FenceHandler] | None = None,
+        policy: Policy = POLICY,
     ) -> None:
         origin_us = rng.randint(0, 1 << 40)
         super().__init__(
-            name, loop, journal, networks, POLICY, settings, note, sent, origin_us, fence_handlers
+            name, loop, journal, networks, policy, settings, note, sent, origin_us, fence_handlers
         )

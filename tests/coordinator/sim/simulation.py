@@ -30,6 +30,7 @@ from trypact_coordinator.core.events import (
     SkipCommand,
 )
 from trypact_coordinator.core.skips import is_skip_unrecorded
+from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
     SETTLED,
     BranchState,
@@ -73,6 +74,8 @@ class Simulation:
     site_type = Site
     network_type = Network
     chaos_type = Chaos
+    policy = POLICY
+    settings = SETTINGS
 
     def __init__(self, seed: int, jobs: int = 7, fault_rate: float | None = None) -> None:
         self.seed = seed
@@ -197,7 +200,7 @@ class Simulation:
                     self.crash_at_commit = 0
                     process.crash(where)
 
-    def sent(self, process: CrashableCoordinator) -> None:
+    def sent(self, process: CrashableCoordinator, call: Call) -> None:
         """Crash a process right after it has sent a call, if that was drawn."""
         self.sends += 1
         if self.crash_at_send and self.sends >= self.crash_at_send and self.faults.enabled:
@@ -220,7 +223,9 @@ class Simulation:
             self.rng,
             self.note,
             self.sent,
-            fence_handlers={site: network.call_fence for site, network in self.networks.items()},
+            self.settings,
+            {site: network.call_fence for site, network in self.networks.items()},
+            self.policy,
         )
         self.processes.append(process)
         await process.start()
@@ -497,7 +502,7 @@ class Simulation:
                 continue
             coordinator = process.coordinator
             in_memory = len(coordinator._driver)
-            most = SETTINGS.max_active_transactions + len(self.jobs)
+            most = self.settings.max_active_transactions + len(self.jobs)
             self.oracle.check(in_memory <= most, "I8", f"{in_memory} transactions in memory")
             for site in SITES:
                 status = coordinator.operators.queue_status(site)

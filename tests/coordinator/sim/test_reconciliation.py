@@ -805,3 +805,24 @@ async def test_lost_cancel_waits_for_the_fence_with_a_shared_result(site: Site) 
 
     tx = await site.after(100)
     assert (tx.decision, tx.branches[0].result) == (Decision.CANCEL, b"7")
+
+
+@on_virtual_time
+async def test_replays_obey_the_rate_limit_and_a_pause(site: Site) -> None:
+    for xid in "xyz":
+        await site.execute(xid)
+    steps, rates = [Step(xid, "a", Operation.TRY, AUDIT) for xid in "xyz"], site.coordinator.rates
+    site.calls.clear()
+
+    await rates.set("a", "", 0)
+    (paused,) = await site.coordinator.repairer.replay(steps)
+    assert (paused.outcome, site.calls) == (RepairOutcome.PENDING, [])
+    assert "the rate limit a is paused" in paused.reason
+
+    await rates.set("a", "", 0.08)
+    began_at, pages = site.loop.time(), []
+    while left := steps[sum(pages) :]:
+        pages.append(len(await site.coordinator.repairer.replay(left)))
+    # A request returns after 5 s, even without a result.
+    assert pages == [1, 0, 1, 0, 0, 1]
+    assert (site.calls, round(site.loop.time() - began_at)) == (3 * ["TRY a"], 26)
