@@ -87,7 +87,7 @@ class Shop(ExitStack):
         self._journal = f"sqlite:///{folder}/journal.db"
         self._server = free_address()
         self._port = free_port()
-        self._url = f"http://127.0.0.1:{self._port}"
+        self.url = f"http://127.0.0.1:{self._port}"
         self._processes: dict[str, ServerProcess] = {}
 
     def open(self) -> None:
@@ -98,7 +98,7 @@ class Shop(ExitStack):
         execute(self._database_url, (EXAMPLE / "schema.sql").read_text())
         limits = httpx.Limits(max_keepalive_connections=0)
         self.http = self.enter_context(httpx.Client(timeout=SECONDS_MAX, limits=limits))
-        self.provider = Provider(self, self._url)
+        self.provider = Provider(self, self.url)
         self.start("coordinator")
         self.start("shop")
 
@@ -141,7 +141,7 @@ class Shop(ExitStack):
 
         def final() -> list[dict[str, Any]]:
             headers = {"Buyer": str(buyer)}
-            reply = self.http.request(method, self._url + path, headers=headers, json=body)
+            reply = self.http.request(method, self.url + path, headers=headers, json=body)
             return [] if reply.is_server_error else [reply.json() if reply.content else {}]
 
         return _patiently(final, ignoring=(httpx.TransportError,))[0]

@@ -1,6 +1,7 @@
 """The shop of the guide "After the checkout" passes its tests, and keeps its books under kills."""
 
 import shutil
+from functools import partial
 
 import pytest
 
@@ -67,6 +68,31 @@ def test_operator_ends_a_rejected_refund(tmp_path):
         shop.trypact("tx", "skip-branch", "refund-1-order-1-1", "pay_out", "--reason", "by hand")
 
         shop.wait_until_idle()
+        assert shop.differences() == []
+
+
+@pytest.mark.soak
+@pytest.mark.postgres
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_order_ships_after_an_operator_has_cancelled_its_failing_capture(tmp_path):
+    with Shop(EXAMPLE, tmp_path) as shop:
+        shop.open()
+        buyer, xid = Buyer(shop, 1), "shipment-order-1-1"
+        buyer.place(1, pieces=2)
+        buyer.pay(1)
+        shop.provider.is_down = True
+        assert shop.http.put(f"{shop.url}/staff/orders/order-1-1/shipment").status_code == 503
+
+        shop.trypact("tx", "pause", xid, "--reason", "checking")
+        cancel = partial(shop.trypact, "tx", "cancel", xid, "--for-pivot", "--reason", "checked")
+        wait_until(cancel, ignoring=(AssertionError,))  # It fails while a call is running.
+        shop.trypact("tx", "resume", xid, "--reason", "decided")
+
+        shop.wait_until_idle()
+        assert shop.sql("SELECT state FROM orders") == [("authorized",)]
+        shop.provider.is_down = False
+        assert buyer.ship(1)
         assert shop.differences() == []
 
 
