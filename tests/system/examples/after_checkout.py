@@ -219,11 +219,15 @@ class Buyer:
 
     def change_while_paying(self, old: int) -> int | None:
         """Return the number of the order that is authorized afterwards."""
-        change = partial(self.place, 4, self._random.choice((1, 2, 2, 5)), old)
-        if self._random.random() < 0.5:
-            together(change, change, partial(self.pay, old))
-        else:
-            change()
+        pieces = self._random.choice((1, 2, 2, 5))
+        # The webhook of a new order takes about a second to confirm it, so either side can win.
+        delay_s = self._random.uniform(0, 2)
+
+        def change() -> None:
+            block_for(delay_s)
+            self.place(4, pieces, replaces=old)
+
+        together(change, change, partial(self.pay, old))
         states = {old: self.pay(old), 4: self.pay(4)}
         authorized = [number for number, state in states.items() if state == "authorized"]
         # The change may have failed, but an order with a page is lost only to its successor.
