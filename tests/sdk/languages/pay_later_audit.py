@@ -3,21 +3,27 @@
 import asyncio
 import random
 from collections.abc import Sequence
-from typing import Protocol
 
 from tests.sdk.languages.pay_later import COORDINATORS, QUICK_POLLS, Order, Shop
 from tests.sdk.languages.provider import Gate
+from tests.support import cli
+from tests.support.servers.mysql import MySqlServer
+from tests.support.servers.postgres import PostgresServer
 from tests.support.waiting import SECONDS_MAX, last_for, until
 
 BUYERS = 6
 # Fewer than the stock of tea.
 ORDERS_MAX = 900
 CARDS = ("good", "twice", "lost", "declined", "debit", "slow_refund")
+type DatabaseServer = PostgresServer | MySqlServer
 
 
-class DatabaseServer(Protocol):
-    def kill(self) -> None: ...
-    def start(self) -> None: ...
+def _kill(server: DatabaseServer) -> None:
+    if isinstance(server, MySqlServer):
+        # With the settings of the tests, it would lose its latest commits.
+        server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 1")
+        server.execute("FLUSH ENGINE LOGS")
+    server.kill()
 
 
 class Audit:
@@ -38,20 +44,36 @@ class Audit:
         await asyncio.gather(killing, self._keep_banking(killing), *buyers)
         shop.provider.loses_response = lambda: False
         shop.connect()
-        await until(self._has_ended, period_s=0.5, seconds_max=6 * SECONDS_MAX)
+        try:
+            await until(self._has_ended, period_s=0.5, seconds_max=6 * SECONDS_MAX)
+        except TimeoutError as error:
+            error.add_note((await cli.run("tx", "list", "--open", server=shop.servers)).out)
+            raise
         await shop.check()
 
     async def _kill_each_process(self, rounds: int) -> None:
         victims: list[str | DatabaseServer] = ["shop", *COORDINATORS, *self._databases]
         for _ in range(rounds):
             for victim in self._rng.sample(victims, len(victims)):
-                await last_for(self._rng.uniform(2, 5))
+                await self._until_more_pages()
+                await last_for(self._rng.uniform(0, 3))
                 if isinstance(victim, str):
                     self._shop.kill(victim)
                     await self._shop.start(victim)
                 else:
-                    await asyncio.to_thread(victim.kill)
+                    await asyncio.to_thread(_kill, victim)
                     victim.start()  # A server ends with the thread that has started it.
+                    # Without TLS, Java's driver for MySQL needs an earlier login of its account.
+                    victim.execute("SELECT 1")
+
+    async def _until_more_pages(self) -> None:
+        """Wait until the shop has recovered, so that each kill interrupts orders."""
+
+        def count() -> int:
+            return sum(bool(order.pages) for order in self._shop.orders)
+
+        before = count()
+        await until(lambda: count() >= before + BUYERS, period_s=0.2, seconds_max=4 * SECONDS_MAX)
 
     async def _keep_buying(self, killing: asyncio.Task[None]) -> None:
         # The first order of each buyer is certain to need a refund.
