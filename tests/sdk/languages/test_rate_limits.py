@@ -116,7 +116,7 @@ async def cluster(request: pytest.FixtureRequest, postgres_url: str) -> AsyncIte
         for language in LANGUAGES:
             for number in range(3):
                 await buy(site, language, "pay", f"{language}-first-{number}", number)
-            first = await send_burst(site, language, "refund", "first", 1)
+            first = await send_burst(site, language, "refund", "warm", 1)
             await until_received(site, language, "refund", first)
         yield site
 
