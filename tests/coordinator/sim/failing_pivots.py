@@ -159,7 +159,9 @@ class FailingPivots(Simulation):
         while True:
             await self.faults.pause(500_000)
             tx = self.oracle.durable(xid)
-            if client.done() and not (tx and not tx.decided):
+            # The first record can become durable after its client has given up.
+            never_begins = client.done() and self.loop.now_us > 1.5 * BUSY_US
+            if tx.decided if tx else never_begins:
                 return
             if tx and tx.pivot_sent:
                 await self._send(xid, self.rng.choice((decide, decide, *others)))
