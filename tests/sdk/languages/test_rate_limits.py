@@ -185,9 +185,12 @@ async def test_pause_outlasts_a_kill_and_a_deadline_without_cancelling_a_paid_or
 async def test_undeclared_rate_leaves_no_message_stuck_and_cancels_no_order(cluster: Site) -> None:
     async def attack(language: str) -> None:
         orders = await send_burst(cluster, language, "notify", "backlog", 200)
+        # No 429 has slowed the first calls yet. On two cores, they can delay a Try for its budget.
+        account = cluster.accounts[language]
+        await until(lambda: len(account.orders("notify")) >= 60, seconds_max=DRAIN_MAX_S)
         slowest_s = await buy_each_second(cluster, language, "charge", 25)
         await until_received(cluster, language, "notify", orders)
-        rejected = cluster.accounts[language].rejected
+        rejected = account.rejected
         print(f"{language}: {rejected} rejected, the slowest buyer has waited {slowest_s:.1f} s")
         assert rejected
 
