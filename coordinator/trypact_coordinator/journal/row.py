@@ -12,7 +12,6 @@ from functools import cache
 from typing import Any
 
 import msgspec
-import structlog
 from trypact._protocol.limits import XID_BYTES_MAX
 
 from trypact_coordinator.audit import AuditEntry
@@ -33,9 +32,10 @@ from trypact_coordinator.journal.codec import (
     has_earlier_format,
 )
 from trypact_coordinator.journal.stored_causes import stored_causes
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import AppendResult, DecisionStatus, Write, WriteStatus
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 class Row(msgspec.Struct, frozen=True, gc=False):

@@ -3,16 +3,16 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-import structlog
 from msgspec.structs import asdict
 
 from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow, plan_pruning
 from trypact_coordinator.journal.named_queries import NamedQueries
 from trypact_coordinator.journal.outcome import pruned_page
 from trypact_coordinator.journal.row import Row
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Pruned, WriteStatus
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 class SqlAudit:

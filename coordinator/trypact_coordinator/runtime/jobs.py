@@ -5,8 +5,6 @@ import contextlib
 import enum
 from collections.abc import Awaitable, Callable
 
-import structlog
-
 from trypact_coordinator.core.errors import (
     CoordinatorError,
     InvariantViolated,
@@ -14,8 +12,9 @@ from trypact_coordinator.core.errors import (
     NotReady,
     OwnershipLost,
 )
+from trypact_coordinator.logs import Logger
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 Step = Callable[[], Awaitable[None]]
 

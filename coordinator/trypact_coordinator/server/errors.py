@@ -7,7 +7,6 @@ id, under which the log has the traceback.
 
 import secrets
 
-import structlog
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.rpc import code_pb2, error_details_pb2, status_pb2
@@ -21,6 +20,7 @@ from trypact_coordinator.core.errors import (
     InvariantViolated,
     Overloaded,
 )
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.server.access import current_caller
 
 DOMAIN = "trypact"
@@ -31,7 +31,7 @@ DETAILS_KEY = "grpc-status-details-bin"
 MESSAGE_BYTES_MAX = 1024
 FIELD_BYTES_MAX = 256
 
-_log = structlog.get_logger(__name__)
+_log = Logger(__name__)
 
 
 class RelayedError(Exception):

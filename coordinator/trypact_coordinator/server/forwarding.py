@@ -8,7 +8,6 @@ import hmac
 from typing import Any
 
 import grpc
-import structlog
 from google.rpc import status_pb2
 from trypact._protocol.channels import (
     AsyncChannel,
@@ -21,6 +20,7 @@ from trypact._protocol.metadata import AUTHORIZATION, REVISION_KEY
 from trypact._protocol.revision import OLDEST_REVISION
 
 from trypact_coordinator.core.errors import HeldElsewhere
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.server.access import FORWARDED
 from trypact_coordinator.server.errors import DETAILS_KEY, RelayedError
 
@@ -37,7 +37,7 @@ _OPTIONS = (
 # Above this number, the oldest channel is closed. Coordinators may change their addresses.
 _CHANNELS_MAX = 256
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 class Forwarder:

@@ -21,9 +21,8 @@ from asyncio.subprocess import PIPE, Process
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-import structlog
-
 from trypact_coordinator.core.errors import CannotListen
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.server.listen_address import (
     bind_socket,
     bracketed,
@@ -45,7 +44,7 @@ _SILENT_INTERVALS_MAX = 20
 _STARTING_INTERVALS_MAX = 120
 
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 # ---------------------------------------------------------------- child processes
 

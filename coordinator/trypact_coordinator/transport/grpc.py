@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import Any
 
 import grpc
-import structlog
 from trypact._protocol import health
 from trypact._protocol.certificate import ClientTls
 from trypact._protocol.channels import AsyncChannel, Connector, Options, ping_options
@@ -23,6 +22,7 @@ from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import AnswerCallback, Endpoint, FenceRequest
 from trypact_coordinator.transport import fence_wire, wire
 from trypact_coordinator.transport.call_stream import CallStream
@@ -60,7 +60,7 @@ _CALL_STREAM = f"/{wire.SERVICE}/CallStream"
 # The resolution of the event loop's clock, with a margin.
 _TICK_S = 0.01
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 class GrpcTransport:

@@ -20,7 +20,6 @@ from itertools import cycle
 from time import monotonic
 from typing import Any, ClassVar, NoReturn
 
-import structlog
 from msgspec import json
 from msgspec.structs import asdict
 from trypact._protocol import limits
@@ -34,6 +33,7 @@ from trypact_coordinator.journal.clustered.database import (
 )
 from trypact_coordinator.journal.location import Location, require_location
 from trypact_coordinator.journal.sql_journal import loss_parameters
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Member, Term
 
 _CONFIRMATION_POLL_SECONDS = 0.1
@@ -49,7 +49,7 @@ TERMS = "terms"
 # The number of earlier epochs whose id and last heartbeat outlast their lease.
 _TERMS_KEPT = 100
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 class Writer(ABC):

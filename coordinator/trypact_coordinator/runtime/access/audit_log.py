@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
-import structlog
 from msgspec.structs import replace
 from trypact._protocol.limits import (
     AUDIT_ADDRESSES_MAX,
@@ -44,9 +43,10 @@ from trypact_coordinator.core.errors import (
     Overloaded,
 )
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import AuditStorage, Clock, Pruned
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 # The limits apply to the calls within this time.
 INTERVAL_SECONDS = 60.0

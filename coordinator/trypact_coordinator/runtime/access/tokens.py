@@ -10,7 +10,6 @@ import secrets
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-import structlog
 from msgspec.structs import replace
 from trypact._protocol import limits
 
@@ -32,9 +31,10 @@ from trypact_coordinator.core.scopes import (
     rights_of,
 )
 from trypact_coordinator.core.validation import check_id, check_lifetime
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Clock, Credential, Instance, ObjectStore, Token
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 # `last_used_at` is saved at most once in this time.
 LAST_USED_INTERVAL_US = 10 * 60 * 1_000_000

@@ -8,12 +8,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 
-import structlog
-
 from trypact_coordinator.core.errors import CoordinatorError, JournalError, ShuttingDown
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Journal
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 # A rejection can wait this long for others, so that overload causes few queries.
 BATCH_DELAY = 0.02

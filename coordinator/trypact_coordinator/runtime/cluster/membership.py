@@ -8,14 +8,13 @@ any more. Without a lease that coordinator writes nothing, so at most one drives
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-import structlog
-
 from trypact_coordinator.core.errors import JournalError, JournalUnavailable
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Cluster, Health, Member, Term
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 # The minimum number of heartbeats in the duration of a lease.
 _HEARTBEATS = 6

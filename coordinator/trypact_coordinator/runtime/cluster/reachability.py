@@ -8,12 +8,11 @@ The check is no Inspect, because a database that hangs would then look like a fa
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-import structlog
-
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Endpoint, Transport
 from trypact_coordinator.runtime.dispatch.dispatcher import Traffic
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 _NO_TRAFFIC = Traffic(0, 0, 0)
 

@@ -9,8 +9,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 
-import structlog
-
 from trypact_coordinator.core.errors import (
     CoordinatorError,
     HeldElsewhere,
@@ -18,6 +16,7 @@ from trypact_coordinator.core.errors import (
     NotReady,
 )
 from trypact_coordinator.core.transaction import BranchSpec
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Health
 from trypact_coordinator.runtime.cluster.membership import Lease, Membership
 from trypact_coordinator.runtime.cluster.reachability import Reachability
@@ -26,7 +25,7 @@ from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.stats import RuntimeStats
 from trypact_coordinator.runtime.transactions.group_commit import GroupCommit
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 _NO_RESPONSE = "no response; the database may wait for a synchronous standby or for a lock"
 

@@ -11,19 +11,18 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-import structlog
-
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import Reconnected
 from trypact_coordinator.core.polls import is_in_backoff
 from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Page, Query
 
 # A page waits for room in the queue, but not for ever, because another action may fill it.
 _POLL_SECONDS = 0.1
 _POLLS_MAX = 100
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 Find = Callable[[Query, str, int], Awaitable[Page]]
 RunCommand = Callable[[str, Reconnected], Awaitable[Transaction]]

@@ -21,13 +21,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
 
-import structlog
 from msgspec.structs import replace
 from trypact._protocol.limits import INSPECTED_BRANCHES_MAX, INSPECTED_ROWS_MAX, ORPHANED_XIDS_MAX
 
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.core.transaction import Decision, Failure, FenceStatus, Kind, fence_of
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import (
     CleanupProgress,
     Clock,
@@ -44,7 +44,7 @@ from trypact_coordinator.runtime.participants.participant_instances import Clean
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 _INTERVAL_US = 3600 * SECOND
 # A short retention shortens the interval, so that the fence stays small.

@@ -13,7 +13,6 @@ import asyncio
 from collections.abc import Coroutine
 from functools import partial
 
-import structlog
 from msgspec.structs import replace
 from trypact._protocol.ids import UNKNOWN_FENCE
 
@@ -22,6 +21,7 @@ from trypact_coordinator.core.errors import InvalidArgument, JournalError, Unkno
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Failure, fence_of
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import (
     FENCE_ID,
     AnswerCallback,
@@ -38,7 +38,7 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.runtime.participants.registry import Registry
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 _NOT_COMPARED = Unknown(
     "the fence's id was not compared with the journal", Failure.PARTICIPANT_ERROR

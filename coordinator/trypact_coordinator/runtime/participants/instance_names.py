@@ -4,11 +4,11 @@ Otherwise each registration would hide the other process, and the end of either 
 deregister both. A restarted process keeps its name, and replaces its predecessor at once.
 """
 
-import structlog
 from msgspec.structs import replace
 from trypact._protocol import limits
 
 from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Endpoint, Instance, Transport
 
 # Short, because a restarted process waits for it if its old address is silent. A holder that is
@@ -16,7 +16,7 @@ from trypact_coordinator.ports import Endpoint, Instance, Transport
 _PING_TIMEOUT_MS = 500
 _SUFFIX_CHARACTERS = 6
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 async def with_free_name(

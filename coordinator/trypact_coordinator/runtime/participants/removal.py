@@ -2,10 +2,9 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 
-import structlog
-
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import ParticipantInUse, UnknownParticipant, UnknownTopic
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Clock, Instance, ObjectStore
 from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.participants.directory import Directory
@@ -17,7 +16,7 @@ from trypact_coordinator.runtime.participants.subscriptions import (
 )
 from trypact_coordinator.text import listed
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 class Removal:

@@ -1,13 +1,12 @@
 """Records the end of each subscription to a topic, in the log and in the audit log."""
 
-import structlog
-
 from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import AuditStorage, Clock, Instance
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.participants.subscriptions import subscribed_by
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 class SubscriptionLog:

@@ -6,15 +6,15 @@ then wait for an instance that declares the topic. Only an operator ends a subsc
 
 from collections.abc import Mapping
 
-import structlog
 from msgspec.structs import replace
 from trypact._protocol.limits import INHERITED_TOPICS_MAX
 
 from trypact_coordinator.core.errors import LimitExceeded
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.text import abridged
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 def declared_by(instance: Instance) -> dict[str, str]:

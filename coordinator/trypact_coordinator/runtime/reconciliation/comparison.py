@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
-import structlog
 from msgspec.structs import replace
 
 from trypact_coordinator.audit import DONE, REMOVE_PARTICIPANT, AuditQuery
@@ -25,11 +24,12 @@ from trypact_coordinator.core.transaction import (
     fence_of,
     participants_of,
 )
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Clock, FencePage, FenceQuery, FenceRow, Journal, Query
 from trypact_coordinator.runtime.participants.fence_scan import Scanned, scan
 from trypact_coordinator.runtime.reconciliation.fences import Fences
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 PAGE_SIZE = 100
 # A periodic check reads the newest page of each of these periods, so its cost does not depend on

@@ -17,7 +17,6 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 
-import structlog
 from msgspec.structs import replace
 
 from trypact_coordinator.core.errors import JournalError
@@ -26,6 +25,7 @@ from trypact_coordinator.core.fence_wait import FenceWait
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.reconciliation import missing_record
 from trypact_coordinator.core.transaction import NEVER, Decision, Failure, Transaction, fence_of
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import (
     Clock,
     FenceQuery,
@@ -42,7 +42,7 @@ from trypact_coordinator.runtime.reconciliation.comparison import PAGE_SIZE
 from trypact_coordinator.runtime.reconciliation.fences import DATABASES_AT_ONCE, Fences
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 _FIRST_RETRY_S = 0.25
 # So many attempts fit into the time for which a transaction waits for its further fences.

@@ -4,13 +4,12 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-import structlog
-
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import Event
 from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.logs import Logger
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 Condition = Callable[[Transaction], bool]
 # Called with the transaction when its condition holds, or with the error if it never will.

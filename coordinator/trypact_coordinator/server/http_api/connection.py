@@ -23,11 +23,11 @@ from typing import cast
 from urllib.parse import unquote
 
 import httptools
-import structlog
 from starlette.types import ASGIApp, Message, Scope
 from trypact._protocol import limits
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.server.http_api.responses import Problem
 
 # The key of the Connection in the ASGI scope.
@@ -48,7 +48,7 @@ _KEEP_ALIVE_SECONDS = 120
 _STATUS_LINES = {each.value: f"HTTP/1.1 {each} {each.phrase}\r\n".encode() for each in HTTPStatus}
 _CLOSE = (b"connection", b"close")
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 class Connections:

@@ -3,9 +3,8 @@
 import asyncio
 import time
 
-import structlog
-
 from trypact_coordinator.core.errors import JournalError
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Backlog
 from trypact_coordinator.runtime.coordinator import Coordinator
 
@@ -16,7 +15,7 @@ _BACKLOG_TIME_SHARE_MAX = 0.05
 # A reader waits this long for the journal, then continues without the backlog.
 BACKLOG_TIMEOUT_S = 3.0
 
-_log = structlog.get_logger(__name__)
+_log = Logger(__name__)
 
 
 class BacklogCache:

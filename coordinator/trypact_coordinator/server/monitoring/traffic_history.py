@@ -15,12 +15,12 @@ import contextlib
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 
-import structlog
 from msgspec.structs import replace
 from trypact._protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
 
 from trypact_coordinator.core.errors import JournalError, JournalUnavailable
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import TrafficCounts, TrafficInterval
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.jobs import Stage
@@ -51,7 +51,7 @@ _UNSAVED_MAX = SHORTEST_RANGE_MS * MILLISECOND // _SAVE_EVERY_US
 _LAST_SAVE_TIMEOUT_S = 1.0
 _NO_TRAFFIC = TrafficCounts()
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 
 class TrafficHistory:
