@@ -66,6 +66,8 @@ class FencePage(msgspec.Struct, frozen=True, gc=False):
     databases: tuple[str, ...] | None = None
     # The rows that last changed until then may be in an earlier fence; see `KnownFence.since`.
     replaced_at: int = 0
+    # The rows that last changed earlier were copied from a fence with another id.
+    identified_at: int = 0
 
 
 class ExpiredRow(msgspec.Struct, frozen=True, gc=False):

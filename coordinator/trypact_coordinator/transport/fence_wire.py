@@ -6,7 +6,7 @@ any part becomes Unknown, and never a page with fewer rows.
 
 import secrets
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 import msgspec
 from google.protobuf.message import DecodeError
@@ -62,6 +62,8 @@ class _JsonPage(_Json):
     now_us: int
     cleaned_until_us: int
     next_cursor: str
+    # Only an embedded coordinator needs this time, and its participants use gRPC.
+    identified_at_us: ClassVar[int] = 0
 
 
 class _JsonExpiredPage(_Json):
@@ -232,7 +234,13 @@ def _page(query: FenceQuery, response: Any) -> FencePage:
     earliest = 0 if query.branches else max(query.changed_since, 0)
     if not all(earliest <= row.changed_at <= _INSTANT_MAX for row in rows):
         raise _Invalid("changed_at_us of a row is out of the requested range")
-    return FencePage(rows, response.now_us, response.cleaned_until_us, response.next_cursor)
+    return FencePage(
+        rows,
+        response.now_us,
+        response.cleaned_until_us,
+        response.next_cursor,
+        identified_at=response.identified_at_us,
+    )
 
 
 def _expired_page(query: ExpiredQuery, response: Any) -> ExpiredPage:

@@ -80,6 +80,8 @@ class InspectedPage(NamedTuple):
     cleaned_until_us: int
     # "" on the last page.
     next_cursor: str
+    # When the fence has received its id; 0 if that is unknown.
+    identified_at_us: int = 0
 
 
 class FoundRows(NamedTuple):
@@ -88,6 +90,7 @@ class FoundRows(NamedTuple):
     rows: Sequence[InspectedRow]
     cleaned_until_us: int
     next_cursor: str = ""
+    identified_at_us: int = 0
 
 
 # Removable once the transaction is settled.

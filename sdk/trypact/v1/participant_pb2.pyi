@@ -658,6 +658,7 @@ class InspectResponse(_message.Message):
     NEXT_CURSOR_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
+    IDENTIFIED_AT_US_FIELD_NUMBER: _builtins.int
     now_us: _builtins.int
     """The time before the rows were read."""
     cleaned_until_us: _builtins.int
@@ -667,6 +668,10 @@ class InspectResponse(_message.Message):
     """
     next_cursor: _builtins.str
     """At most 256 bytes. Empty on the last page, and for a request with branches."""
+    identified_at_us: _builtins.int
+    """When the fence has received its id; 0 if that is unknown. Rows that last changed earlier were
+    copied from another installation. It is optional, and is read only from pages of changed rows.
+    """
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectResponse.Row]:
         """At most 2,000, in any order. A page of changed rows may be empty although another page follows,
@@ -692,10 +697,11 @@ class InspectResponse(_message.Message):
         next_cursor: _builtins.str = ...,
         error: _transaction_pb2.Answer.Error | None = ...,
         databases: Global___FenceDatabases | None = ...,
+        identified_at_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "databases", b"databases", "error", b"error", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "databases", b"databases", "error", b"error", "identified_at_us", b"identified_at_us", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -35,7 +35,8 @@ from trypact.fence._inspection import CHECKED
 from trypact.fence._rules import Status
 
 # The `updated_at` of this row is the latest cutoff of a cleanup that has deleted rows, and its
-# `reason` is the fence's id. No transaction has its xid, and scans begin after it.
+# `reason` is the fence's id, which was created at `created_at` unless that is 0. No transaction has
+# its xid, and scans begin after it.
 MARKER_XID = ""
 _MARKER = FenceRow(MARKER_XID, "", "", "", str(Status.CANCELLED), b"", "", 0, 0, 0)
 
@@ -101,10 +102,10 @@ class Statements:
         self.mark_cleanup = _mark_cleanup(table, dialect)
         # Without parameters, so that a pipeline does not prepare it.
         empty: ColumnElement[str] = literal_column("''")
-        self.select_id = select(columns.reason).where(
-            columns.xid == empty, columns.branch_id == empty
-        )
-        self.set_id = _update(table, (*by_key, columns.reason == empty), "reason")
+        is_marker = columns.xid == empty, columns.branch_id == empty
+        self.select_id = select(columns.reason).where(*is_marker)
+        self.select_identified_at = select(columns.created_at).where(*is_marker)
+        self.set_id = _update(table, (*by_key, columns.reason == empty), "reason", "created_at")
         self._define_inspection(table)
 
     def _define_cleanup(self, table: Table) -> None:
