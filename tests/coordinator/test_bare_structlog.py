@@ -8,7 +8,7 @@ import pytest
 PROGRAM = """
 import sys
 from trypact_coordinator.cli import serve
-serve._run = lambda settings, ready: None
+serve._run = lambda settings, ready, **_: None
 serve.serve(["--journal", "memory:"], standalone_mode=False)
 import trypact_coordinator.bootstrap, trypact_coordinator.server.http_server
 print(sorted({"structlog", "rich", "greenlet"} & sys.modules.keys()))

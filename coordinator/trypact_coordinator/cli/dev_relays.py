@@ -38,6 +38,8 @@ class DevRelays:
             for service in self._running:
                 service.stop()
             await asyncio.gather(*self._running.values())
+            for engine in self._engines:
+                engine.dispose()
 
 
 async def _run(service: RelayService) -> None:

@@ -22,7 +22,9 @@ def run_workers(settings: Settings, config: Path | None, flags: Mapping[str, obj
     os.environ.update({variable_of(name): str(value) for name, value in flags.items() if value})
     command = ["serve", f"--config={config}"] if config else ["serve"]
     configure_logging(settings.log_level)
-    reserved, address = supervisor.reserve_address(settings.listen)
+    reserved, address = supervisor.reserve_address(
+        settings.listen, is_shared=settings.checks_listeners
+    )
     arguments = [
         [*command, *_options_of(settings, address, number)]
         for number in range(1, settings.workers + 1)
@@ -66,7 +68,8 @@ def _options_of(settings: Settings, shared_listen: str, number: int) -> list[str
         options["admin-socket"] = str(path or OFF)
     else:
         options["console-listen"] = OFF
-    return [f"--{key}={value}" for key, value in options.items()]
+    checks = ["--checks-listeners"] if settings.checks_listeners else []
+    return [*(f"--{key}={value}" for key, value in options.items()), *checks]
 
 
 def _with_port(address: str, added: int) -> str:

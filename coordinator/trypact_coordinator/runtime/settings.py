@@ -1,10 +1,26 @@
 """Limits and intervals of the runtime."""
 
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
 import msgspec
+
+
+class Application(NamedTuple):
+    """The web application in whose process a coordinator is embedded."""
+
+    # The names of its participants. No other participant may register.
+    participants: frozenset[str]
+    # The addresses of the instances in this process, each with an `OpenStream`. Another thread adds
+    # and removes them. They get each first call, so that a deploy does not mix two releases.
+    endpoints: Mapping[str, Any]
 
 
 class RuntimeSettings(msgspec.Struct, frozen=True):
     """Limits and intervals of the driver, the dispatcher, the registry and the sweeper."""
+
+    # None for a server.
+    application: Application | None = None
 
     # The maximum number of transactions in memory; above it, new ones are rejected.
     max_active_transactions: int = 20_000

@@ -4,7 +4,6 @@ The first token is created through it, and a lost one is replaced. Its permissio
 authentication: the folder and the socket are accessible to their owner only.
 """
 
-import os
 from pathlib import Path
 
 import grpc
@@ -13,9 +12,8 @@ from trypact._protocol.admin_socket import is_private
 from trypact_coordinator.core.errors import CannotListen
 
 
-def bind_admin_socket(server: grpc.aio.Server, path: Path) -> None:
-    """Let a server listen on a Unix socket too. Raises CannotListen."""
-    folder = path.parent
+def create_private_folder(folder: Path) -> None:
+    """Create the folder of a socket unless it exists. Raises CannotListen."""
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
@@ -25,11 +23,14 @@ def bind_admin_socket(server: grpc.aio.Server, path: Path) -> None:
             f"{folder} must be a folder that belongs to this user, with the permissions 0700, "
             "because callers of the socket in it need no token."
         )
-    # gRPC creates the socket with the permissions that the mask allows.
-    mask = os.umask(0o177)
+
+
+def bind_admin_socket(server: grpc.aio.Server, path: Path) -> None:
+    """Let a server listen on a Unix socket too. Raises CannotListen."""
+    create_private_folder(path.parent)
     try:
         server.add_insecure_port(f"unix:{path}")
-    except RuntimeError as error:
+        # The folder protects the socket until then. A mask would affect all threads of the process.
+        path.chmod(0o600)
+    except (OSError, RuntimeError) as error:
         raise CannotListen(f"cannot listen on {path}: {error}.") from error
-    finally:
-        os.umask(mask)

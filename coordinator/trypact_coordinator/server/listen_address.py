@@ -76,6 +76,30 @@ def bind_socket(host: str, port: int) -> socket.socket:
     return listening
 
 
+def is_shareable(host: str, port: int) -> bool:
+    """Return whether all processes that listen at an address permit a further one."""
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    with socket.socket(family) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        try:
+            probe.bind(address)
+        except OSError:
+            return False
+    return True
+
+
+def is_shared(listen: str) -> bool:
+    """Return whether other processes listen at an address, and permit a further one."""
+    try:
+        host, port = split_address(listen)
+        bind_socket(host, port).close()
+    except CannotListen as error:
+        is_in_use = getattr(error.__cause__, "errno", None) == errno.EADDRINUSE
+        return is_in_use and is_shareable(host, port)
+    return False
+
+
 def _cause(error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return "another process uses this address"

@@ -243,14 +243,15 @@ class ConsoleProcess:
 # ---------------------------------------------------------------- workers
 
 
-def reserve_address(listen: str) -> tuple[socket.socket, str]:
+def reserve_address(listen: str, *, is_shared: bool = False) -> tuple[socket.socket, str]:
     """Return a socket that keeps the address for the workers, and the address with its port.
 
     The socket does not listen, so it receives no connections. Raises CannotListen if another
-    process uses the address.
+    process uses the address, unless it `is_shared` with other coordinators.
     """
     host, port = split_address(listen)
-    bind_socket(host, port).close()
+    if not is_shared:
+        bind_socket(host, port).close()
     family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     reserved = socket.socket(family, socket.SOCK_STREAM)
     reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)

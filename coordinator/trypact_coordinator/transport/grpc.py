@@ -8,13 +8,13 @@ retries. Every call has a timeout and gets exactly one answer; an invalid answer
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import grpc
 from trypact._protocol import health
 from trypact._protocol.certificate import ClientTls
-from trypact._protocol.channels import AsyncChannel, Connector, Options, ping_options
+from trypact._protocol.channels import AsyncChannel, Connector, OpenStream, Options, ping_options
 from trypact._protocol.connection_faults import PARTICIPANT, Fault
 from trypact._protocol.metadata import PING, TLS_PREFIX, Metadata
 
@@ -71,6 +71,7 @@ class GrpcTransport:
         authority: verifies participants with TLS; None for the authorities that gRPC knows.
         endpoints: the endpoints that may be called; see `PermittedEndpoints`.
         insecure: allow calls without TLS to other addresses than loopback ones.
+        local: by their address, the participants of this process, whose calls need no socket.
     """
 
     def __init__(
@@ -80,7 +81,9 @@ class GrpcTransport:
         endpoints: str = DEFAULT_ENDPOINTS,
         *,
         insecure: bool = False,
+        local: Mapping[str, OpenStream] = frozendict(),
     ) -> None:
+        self._local = local
         self._resolver = Resolver(PermittedEndpoints(endpoints), insecure=insecure)
         self._connections_max = connections_max
         verifying = authority or ClientTls("")
@@ -199,7 +202,7 @@ class GrpcTransport:
             if len(self._connections) >= self._connections_max:
                 self._close_idle()
             connector = self._quiet_connector if endpoint.is_deregistered else self._connector
-            connection = ParticipantConnection(connector, self._resolver, endpoint)
+            connection = ParticipantConnection(connector, self._resolver, endpoint, self._local)
             self._connections[endpoint] = connection
         return connection
 
@@ -217,7 +220,14 @@ class GrpcTransport:
 class ParticipantConnection:
     """The channel to one endpoint."""
 
-    def __init__(self, connector: Connector, resolver: Resolver, endpoint: Endpoint) -> None:
+    def __init__(
+        self,
+        connector: Connector,
+        resolver: Resolver,
+        endpoint: Endpoint,
+        local: Mapping[str, OpenStream],
+    ) -> None:
+        self._local = local
         self._loop = asyncio.get_running_loop()
         # The time of the last call on the event loop's clock.
         self.used_at = self._loop.time()
@@ -313,8 +323,11 @@ class ParticipantConnection:
     async def _run_stream(self, stream: CallStream) -> None:
         """Run a stream until it ends. Its pending calls then fail, or are resent as unary calls."""
         try:
-            channel = await self._connect()
-            opened = channel.open_stream(_CALL_STREAM, self._metadata, is_optional=True)
+            if open_local := self._local.get(self._endpoint.address):
+                opened = open_local()
+            else:
+                channel = await self._connect()
+                opened = channel.open_stream(_CALL_STREAM, self._metadata, is_optional=True)
             code, answer = await stream.run(opened)
         except NoTarget as error:
             code, answer = grpc.StatusCode.UNAVAILABLE, wire.from_exception(error)

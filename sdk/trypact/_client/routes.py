@@ -3,11 +3,20 @@
 A client sends all its requests to one coordinator, because large batches on one stream cost least.
 It starts at a random address, and moves to the next one when the coordinator does not serve
 requests. It also moves every 5 to 10 minutes, so that the load spreads to restarted coordinators.
+An embedded coordinator takes the place of its address for all clients of its process.
 """
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Protocol
+lazy from concurrent.futures import Future
+
+lazy from google.protobuf.message import Message
 
 from trypact._validation import require_no_secret, require_target
+lazy from trypact._protocol.channels import OpenStream
+lazy from trypact._protocol.metadata import Metadata
 
 # A client keeps a connection for a random time between this value and twice this value.
 LIFETIME_S = 300.0
@@ -91,3 +100,44 @@ def split_endpoint(endpoint: object) -> list[str]:
     for address in addresses:
         require_target(address, "coordinator")
     return addresses
+
+
+class Embedded(Protocol):
+    """See `trypact_coordinator.embedded.coordinator.EmbeddedCoordinator`."""
+
+    endpoints: dict[str, OpenStream]
+    problem: str
+
+    @property
+    def own_address(self) -> str: ...
+
+    def submit(
+        self,
+        path: str,
+        request: Message,
+        metadata: Metadata,
+        timeout_s: float,
+        on_headers: Callable[[Metadata], None],
+        /,
+    ) -> Future[Message | bytes] | None: ...
+
+
+# By the shared address, with the id of the process. A forked child has the objects of a
+# coordinator, but not its thread.
+_running: dict[str, tuple[int, Embedded]] = {}
+
+
+def embedded_at(address: str) -> Embedded | None:
+    """Return the coordinator of this process that shares an address."""
+    found = _running.get(address)
+    return found[1] if found and found[0] == os.getpid() else None
+
+
+@contextmanager
+def serving_at(address: str, coordinator: Embedded) -> Iterator[None]:
+    """Pass the requests for an address to a coordinator during the block."""
+    _running[address] = os.getpid(), coordinator
+    try:
+        yield
+    finally:
+        del _running[address]

@@ -33,7 +33,7 @@ class _Running(NamedTuple):
 
 
 class ServingThread:
-    """Starts and stops the participants of a service from code without an event loop."""
+    """Starts and stops the parts of a service from code without an event loop."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -50,7 +50,7 @@ class ServingThread:
 
     def start(self) -> None:
         """Serve until `stop` or the end of the interpreter. Raises the errors of the start."""
-        if not self._service.serves_in_workers:
+        if not self._service.runs_in_workers:
             return
         if self._running is not None:
             if self._running.process_id == os.getpid():
@@ -61,8 +61,9 @@ class ServingThread:
             )
         if are_threads_greenlets():
             raise InvalidRequest(
-                "gevent has patched this process, but participants need threads; use another "
-                "worker type, such as gunicorn's sync or gthread, or a separate process; see "
+                "gevent has patched this process, but participants need threads, as do a relay and "
+                "an embedded coordinator; use another worker type, such as gunicorn's sync or "
+                "gthread, or a separate process; see "
                 "docs/how-to/frameworks.md#a-separate-process"
             )
         started: Future[None] = Future()
@@ -89,7 +90,7 @@ class ServingThread:
 
     async def _serve(self, started: Future[None], stopping: Future[None]) -> None:
         try:
-            async with self._service.serving():
+            async with self._service.coordinating(), self._service.working():
                 started.set_result(None)
                 await asyncio.wrap_future(stopping)
         except BaseException as error:

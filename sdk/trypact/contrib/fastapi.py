@@ -26,6 +26,7 @@ from trypact._web.service import Service
 from trypact.contrib.http import status_of
 from trypact.errors import InvalidRequest, ParticipantUnavailable, TrypactError, UnknownParticipant
 from trypact.instrumentation import TransactionObserver
+lazy from trypact.outbox._outbox import Outbox
 
 __all__ = ["Trypact"]
 
@@ -41,6 +42,10 @@ class Trypact:
             has a SQLAlchemy or Django fence, `execute(store=...)` uses that fence.
         coordinator: the coordinator's HOST:PORT, or several addresses separated by commas. Default:
             TRYPACT_SERVER, or 127.0.0.1:7000.
+        journal: the URL of a journal, such as "sqlite:///trypact.db". Each web worker then runs an
+            embedded coordinator, which needs the extra `server`. `coordinator` is then the loopback
+            address that the workers share.
+        outbox: each web worker relays its events, from the databases of the participants' fences.
         listen: the address on which the participants listen, with a port or a port range, for
             example "0.0.0.0:7100-7115". Default: TRYPACT_PARTICIPANT_LISTEN, or a free port on
             127.0.0.1.
@@ -67,6 +72,8 @@ class Trypact:
         *,
         participants: Iterable[Participant[Any]] = (),
         coordinator: str | None = None,
+        journal: str | None = None,
+        outbox: Outbox | None = None,
         listen: str | None = None,
         advertise: str | None = None,
         serve: bool = True,
@@ -75,13 +82,14 @@ class Trypact:
     ) -> None:
         self._service = Service(
             coordinator=coordinator,
+            journal=journal,
             listen=listen,
             advertise=advertise,
             serve=serve,
             request_timeout=request_timeout,
             observer=observer,
         )
-        self._service.declare(participants)
+        self._service.declare(participants, outbox)
         self.client: Client = self._service.async_client
         self.sync_client: SyncClient = self._service.sync_client
         self.joins = Joins(lambda: self._service, _request_headers, _response_status)
@@ -92,6 +100,7 @@ class Trypact:
         """Extend the application's lifespan, and handle TrypactError unless the application does.
 
         The participants start after the application's own startup, and stop before its shutdown.
+        An embedded coordinator runs from before that startup until after that shutdown.
         Call this for each mounted application too, because it has its own exception handlers.
 
         Args:
@@ -102,10 +111,10 @@ class Trypact:
         @asynccontextmanager
         async def lifespan(running: Starlette) -> AsyncIterator[Any]:
             async with AsyncExitStack() as stack:
+                await stack.enter_async_context(self._service.coordinating())
                 stack.push_async_callback(self._service.async_client.disconnect)
                 state: object = await stack.enter_async_context(own_lifespan(running))
-                if self._service.serves_in_workers:
-                    await stack.enter_async_context(self._service.serving())
+                await stack.enter_async_context(self._service.working())
                 yield state
 
         app.router.lifespan_context = lifespan

@@ -25,6 +25,7 @@ from trypact._web.serving_thread import GUNICORN_REMEDY, ServingThread, start_or
 from trypact.contrib.http import status_of
 from trypact.errors import TrypactError
 from trypact.instrumentation import TransactionObserver
+lazy from trypact.outbox._outbox import Outbox
 
 __all__ = ["Trypact"]
 
@@ -42,6 +43,10 @@ class Trypact:
             has a SQLAlchemy or Django fence, `execute(store=...)` uses that fence.
         coordinator: the coordinator's HOST:PORT, or several addresses separated by commas. Default:
             TRYPACT_SERVER, or 127.0.0.1:7000.
+        journal: the URL of a journal, such as "sqlite:///trypact.db". Each web worker then runs an
+            embedded coordinator, which needs the extra `server`. `coordinator` is then the loopback
+            address that the workers share.
+        outbox: each web worker relays its events, from the databases of the participants' fences.
         listen: the address on which the participants listen, with a port or a port range, for
             example "0.0.0.0:7100-7115". Default: TRYPACT_PARTICIPANT_LISTEN, or a free port on
             127.0.0.1.
@@ -67,6 +72,8 @@ class Trypact:
         *,
         participants: Iterable[Participant[Any]] = (),
         coordinator: str | None = None,
+        journal: str | None = None,
+        outbox: Outbox | None = None,
         listen: str | None = None,
         advertise: str | None = None,
         serve: bool = True,
@@ -75,13 +82,14 @@ class Trypact:
     ) -> None:
         self._service = Service(
             coordinator=coordinator,
+            journal=journal,
             listen=listen,
             advertise=advertise,
             serve=serve,
             request_timeout=request_timeout,
             observer=observer,
         )
-        self._service.declare(participants)
+        self._service.declare(participants, outbox)
         self._thread = ServingThread(self._service)
         self.client: SyncClient = self._service.sync_client
         self.joins = Joins(lambda: self._service, _request_headers, _response_status)
@@ -100,7 +108,7 @@ class Trypact:
             app.register_error_handler(TrypactError, _respond)
         for participant in self._service.participants:
             participant.handler_context = app.app_context
-        if self._service.serves_in_workers:
+        if self._service.runs_in_workers:
             _extend_development_server()
             self._thread.offer_to_gunicorn()
             app.before_request(self._warn_unless_served)

@@ -12,6 +12,9 @@ application, and empties them between tests.
 * `PARTICIPANTS`: a list of dotted paths of participants, which each web worker serves over gRPC.
 * `COORDINATOR`: the coordinator's HOST:PORT, or several addresses separated by commas. Default:
   TRYPACT_SERVER, or 127.0.0.1:7000.
+* `JOURNAL`: the URL of a journal. Each web worker then runs an embedded coordinator, which needs
+  the extra `server`. `COORDINATOR` is then the loopback address that the workers share.
+* `OUTBOX`: the dotted path of an `Outbox`, whose events each web worker relays.
 * `LISTEN`: the address on which the participants listen, such as "0.0.0.0:7100-7115". Default:
   TRYPACT_PARTICIPANT_LISTEN, or a free port on 127.0.0.1.
 * `ADVERTISE`: the address at which the coordinator calls the participants. Default:

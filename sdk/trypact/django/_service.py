@@ -17,18 +17,22 @@ from trypact.errors import InvalidRequest
 _KEYS = (
     "PARTICIPANTS",
     "COORDINATOR",
+    "JOURNAL",
+    "OUTBOX",
     "LISTEN",
     "ADVERTISE",
     "SERVE",
     "REQUEST_TIMEOUT",
     "OBSERVER",
 )
+# These are imported once the models are loaded.
+_DECLARED = ("PARTICIPANTS", "OUTBOX")
 
 
 @cache
 def service() -> Service:
     """Return the service of this project. Raises ImproperlyConfigured."""
-    arguments = {key.lower(): value for key, value in _setting().items() if key != "PARTICIPANTS"}
+    arguments = {key.lower(): value for key, value in _setting().items() if key not in _DECLARED}
     if observer := arguments.get("observer"):
         arguments["observer"] = _import("OBSERVER", observer)()
     try:
@@ -50,8 +54,9 @@ def import_participants() -> None:
     if not isinstance(paths, list | tuple):
         raise ImproperlyConfigured(f"TRYPACT['PARTICIPANTS'] must be a list, got {paths!r}")
     participants = [_import("PARTICIPANTS", path) for path in paths]
+    outbox = _import("OUTBOX", path) if (path := _setting().get("OUTBOX")) else None
     try:
-        service().declare(participants)
+        service().declare(participants, outbox)
     except InvalidRequest as error:
         raise ImproperlyConfigured(f"the TRYPACT setting is invalid: {error}") from None
 

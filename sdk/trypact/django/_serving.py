@@ -77,7 +77,7 @@ def get_asgi_application() -> Callable[..., Awaitable[None]]:
 
 def add_server_hooks() -> None:
     """Let `runserver` and gunicorn start the participants, and warn if a server does not."""
-    if service().serves_in_workers:
+    if service().runs_in_workers:
         _extend_runserver()
         request_started.connect(_on_request)
         if not _has_lifespan:
@@ -95,10 +95,11 @@ async def _run_lifespan(receive: Receive, send: Send) -> None:
     await receive()
     try:
         async with AsyncExitStack() as stack:
+            await stack.enter_async_context(service().coordinating())
             stack.push_async_callback(service().async_client.disconnect)
-            if service().serves_in_workers:
+            if service().runs_in_workers:
                 _separate_pools(service())
-                await stack.enter_async_context(service().serving())
+                await stack.enter_async_context(service().working())
             await send({"type": "lifespan.startup.complete"})
             phase = "shutdown"
             await receive()

@@ -1,4 +1,4 @@
-"""The relay of `trypact outbox relay` and `trypact dev --relay`, which also reports its backlog."""
+"""The relay of commands and of web workers, which also reports its backlog."""
 
 import asyncio
 import logging
@@ -7,9 +7,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from prometheus_client.core import GaugeMetricFamily
-from prometheus_client.registry import Collector
 from sqlalchemy import Connection, Engine
+lazy from prometheus_client.core import GaugeMetricFamily
 
 from trypact._client.async_client import Client
 from trypact._database.errors import driver_message
@@ -45,7 +44,7 @@ class _Figures(NamedTuple):
     skipped_in_last_hour: Mapping[str, int]
 
 
-class RelayService(Collector):
+class RelayService:
     """Relays the events of one outbox, and reports its figures to Prometheus and the coordinator.
 
     Args:
@@ -53,16 +52,25 @@ class RelayService(Collector):
         outbox: the outbox.
         coordinator: the coordinators' addresses.
         name: of the outbox, and the same in all of its relays; by default, the database's address.
+        config: the relay's intervals.
 
     Raises InvalidRequest for an invalid address.
     """
 
-    def __init__(self, engine: Engine, outbox: Outbox, coordinator: str, name: str = "") -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        outbox: Outbox,
+        coordinator: str,
+        name: str = "",
+        *,
+        config: RelayConfig = CONFIG,
+    ) -> None:
         self.name = name or _address(engine, outbox)
         self._engine = engine
         self._outbox = outbox
         self._client = Client(coordinator, request_timeout=_REQUEST_TIMEOUT_S)
-        self._relay = Relay(engine, outbox, EventPublisher(self._client), config=CONFIG)
+        self._relay = Relay(engine, outbox, EventPublisher(self._client), config=config)
         self._figures: _Figures | None = None
 
     def stop(self) -> None:
@@ -79,7 +87,6 @@ class RelayService(Collector):
                 reporting.cancel()
                 with suppress(asyncio.CancelledError):
                     await reporting
-                self._engine.dispose()
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         """Yield the gauges of the latest figures, so that a scrape sends no query."""

@@ -100,7 +100,7 @@ def check_named_rows(shop: Shop) -> None:
         InspectedRow("refused", "b", "inventory.reserve", "tcc", "REFUSED", start_us),
         InspectedRow("tried", "b", "inventory.reserve", "tcc", "TRIED", start_us),
     ]
-    assert page[1:] == (start_us + 5, 0, "")
+    assert page[1:4] == (start_us + 5, 0, "")
 
 
 def check_changed_rows(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,8 +9,11 @@ Each coordinator stores that time before it accepts a transaction, because a new
 gap from the next start. It withdraws the time once an earlier coordinator proves to be running,
 which would have noticed a restore itself. A lease alone proves nothing, because backups have them.
 
-An empty journal is not checked, because staging systems begin with one beside copied fences. The
-check cannot see a loss that no call has followed; see `cluster.history_check` for such losses.
+A server does not check an empty journal, because staging systems begin with one beside copied
+fences. An embedded coordinator does, because a deploy may have replaced its file with the
+container. It counts only open branches, and none from before the fence has received its id.
+
+The check cannot see a loss that no call has followed; see `cluster.history_check` for such losses.
 """
 
 import asyncio
@@ -24,10 +27,19 @@ from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.fence_wait import FenceWait
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.reconciliation import missing_record
-from trypact_coordinator.core.transaction import NEVER, Decision, Failure, Transaction, fence_of
+from trypact_coordinator.core.transaction import (
+    NEVER,
+    Decision,
+    Failure,
+    FenceStatus,
+    Kind,
+    Transaction,
+    fence_of,
+)
 from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import (
     Clock,
+    FencePage,
     FenceQuery,
     FenceRow,
     Journal,
@@ -47,6 +59,12 @@ log = Logger(__name__)
 _FIRST_RETRY_S = 0.25
 # So many attempts fit into the time for which a transaction waits for its further fences.
 _ATTEMPTS_IN_TIMEOUT = 5
+_PENDING = (
+    FenceStatus.TRY_PENDING,
+    FenceStatus.CONFIRM_PENDING,
+    FenceStatus.CANCEL_PENDING,
+    FenceStatus.DELIVER_PENDING,
+)
 
 
 class FenceCheck:
@@ -81,6 +99,8 @@ class FenceCheck:
         self._clock = clock
         self._settings = settings
         self._timeout_us = settings.heartbeat_timeout_ms * MILLISECOND
+        application = settings.application
+        self._own_participants = application.participants if application else frozenset()
         self._on_progress = on_progress
         self._on_loss = on_loss
         self.wake = asyncio.Event()
@@ -117,10 +137,10 @@ class FenceCheck:
                 # This is the first start after a recorded loss, which the rows would show again.
                 lost_at = term.database_time
                 return replace(stored, lost_epoch=term.lost_epoch, lost_at=lost_at, fences={})
-            if not newest:
-                return stored
-            unread = UnreadFence(term.epoch, max(newest[0].created_at, stored.lost_at))
-            return replace(stored, fences=_with_unread(stored.fences, participants, unread))
+            names = participants if newest else self._own_participants
+            since = max(newest[0].created_at if newest else 0, stored.lost_at)
+            unread = UnreadFence(term.epoch, since)
+            return replace(stored, fences=_with_unread(stored.fences, names, unread))
 
         await self._change(begin)
 
@@ -195,7 +215,7 @@ class FenceCheck:
         participant, _, database = name.partition("/")
         delay_s_max = self._settings.heartbeat_timeout_ms / 1000 / _ATTEMPTS_IN_TIMEOUT
         delay_s, has_warned = _FIRST_RETRY_S, False
-        while self._fences.is_registered(participant):
+        while self._fences.is_registered(participant) or participant in self._own_participants:
             try:
                 async with self._turns[participant]:
                     answer = await self._compare(participant, database, since)
@@ -235,13 +255,13 @@ class FenceCheck:
         # The journal has deleted the outcomes of older rows.
         kept_since = now - (settings.retention_ms + settings.outcome_retention_ms) * MILLISECOND
         # The cutoff also excludes the rows from before an operator has accepted a new fence.
-        changed_since = max(
-            max(since, kept_since) + page.now - now, page.cleaned_until, page.replaced_at
-        )
+        # Without an earlier transaction only open branches count, which cleanup does not delete.
+        cutoff = page.cleaned_until if since else 0
+        changed_since = max(max(since, kept_since) + page.now - now, cutoff, page.replaced_at)
         query = FenceQuery(participant, changed_since=changed_since, database=database)
         self._being_read.add(name)
         while not isinstance(page := await self._fences.request(query), Unknown):
-            if found := await self._find_loss(page.rows):
+            if found := await self._find_loss(page.rows if since else _own_open_rows(page)):
                 self._on_loss(f"the journal has lost history: {name} has {found}")
                 # The fence stays unread, because the journal has not recorded the loss yet.
                 return Unknown(found)
@@ -275,6 +295,16 @@ class FenceCheck:
                 branch = f"the {row.status.name} branch {row.branch_id} of {row.xid}"
                 return f"{branch}, but the journal lacks {missing}"
         return ""
+
+
+def _own_open_rows(page: FencePage) -> list[FenceRow]:
+    """Return the rows that wait for a coordinator, except those of a copied database."""
+    return [
+        row
+        for row in page.rows
+        if row.changed_at >= page.identified_at
+        and (row.status in _PENDING or (row.status is FenceStatus.TRIED and row.kind is Kind.TCC))
+    ]
 
 
 def _with_unread(

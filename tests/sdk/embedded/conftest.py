@@ -1,0 +1,32 @@
+"""Each test has its own folder for the locks and the sockets of its coordinators."""
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.sdk.embedded.workers import Site
+
+
+@pytest.fixture(autouse=True)
+def runtime_folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    # The path of a Unix socket has at most 107 bytes.
+    with tempfile.TemporaryDirectory() as folder:
+        monkeypatch.setenv("XDG_RUNTIME_DIR", folder)
+        yield Path(folder)
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    """An installation with a journal on SQLite."""
+    site = Site(tmp_path / "site")
+    yield site
+    site.books.close()
+
+
+@pytest.fixture
+def cluster(site: Site, postgres_url: str) -> Site:
+    """An installation whose workers each have a coordinator."""
+    site.journal = postgres_url
+    return site

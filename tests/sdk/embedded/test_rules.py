@@ -1,0 +1,496 @@
+"""The rules of the embedded coordinator, in the order of ARCHITECTURE.md, within one process."""
+
+import asyncio
+import gc
+import json
+import logging
+import os
+import resource
+import signal
+import threading
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+
+import psycopg
+import pytest
+import structlog
+import trypact
+from flask import Flask
+from sqlalchemy import text
+from trypact import errors
+from trypact._client import connection, sync_connection
+from trypact._client.redirection import isolated
+from trypact._client.routes import embedded_at
+from trypact.contrib import flask
+from trypact.fence import SqlAlchemyFence
+from trypact_coordinator import bootstrap
+from trypact_coordinator.embedded import coordinator as embedded
+from trypact_coordinator.server.admin import coordinator_status, other_machines
+from trypact_coordinator.settings import OFF, Settings
+from trypact_coordinator.transport.grpc import ParticipantConnection
+
+from tests.sdk.embedded import shop
+from tests.sdk.embedded.workers import Site, view
+from tests.support import cli
+from tests.support.servers.process import free_address, start_coordinator
+from tests.support.waiting import SECONDS_MAX, block_for, until
+
+pytestmark = pytest.mark.real_time
+
+
+async def command(site: Site, *arguments: str) -> object:
+    result = await cli.run(*arguments, "-o", "json", server=site.address)
+    return json.loads(result.out)
+
+
+async def findings(site: Site) -> str:
+    result = await cli.run("cluster", server=site.address)
+    return " ".join(f"{result.out} {result.err}".split())
+
+
+def execute_in(journal: str, sql: str) -> list[tuple[object, ...]]:
+    with psycopg.connect(journal) as db:
+        return db.execute(sql).fetchall()
+
+
+@pytest.fixture
+def quick_terms(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TRYPACT_LEASE", "2s")
+    monkeypatch.setattr(bootstrap, "HANDOVER_S", -1.9)
+    monkeypatch.setattr(embedded, "_RETRY_S", 0.1)
+
+
+async def test_shop_runs_in_one_process_without_sockets_and_the_command_line_reaches_it(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connections: list[object] = []
+    monkeypatch.setattr(connection, "Connection", connections.append)
+    monkeypatch.setattr(sync_connection.SyncConnection, "send", connections.append)
+    monkeypatch.setattr(ParticipantConnection, "_connect", connections.append)
+
+    async with site.worker() as pact:
+        assert await view(pact, "buy", "1") == "paid"
+        assert await view(pact, "open", "2") == "unpaid"
+        site.books.pay("2")
+        await view(pact, "webhook", "2")
+        await pact.client.execute(
+            "order", shop.branches(has_card=False), xid="3", timeout=1, wait_until="pending"
+        )
+        assert await pact.client.ping() > 0
+        await until(lambda: site.books.orders() == {"1": "paid", "2": "paid", "3": "cancelled"})
+        await until(lambda: not site.books.differences())
+        listed = await command(site, "tx", "list", "--name", "order")
+
+    assert {each["xid"] for each in listed} == {"1", "2", "3"}
+    assert connections == []
+
+
+async def test_coordinator_refuses_a_participant_of_another_application(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    wallet = trypact.Participant("wallet", fence=SqlAlchemyFence(site.books.engine))
+    wallet.message("credit")(lambda call, db: None)
+
+    async with site.worker() as pact, wallet.serve(coordinator=site.address):
+        await until(lambda: "run `trypact serve` on the same journal" in caplog.text)
+        added = await cli.run(
+            *(
+                "participant",
+                "add",
+                "mailer",
+                "--url",
+                "http://127.0.0.1:1/",
+                "--action",
+                "send:message",
+            ),
+            server=site.address,
+        )
+        actions = await pact.client.actions()
+
+    assert "trypact serve" in added.error
+    assert {action.partition(".")[0] for action in actions} == {"shop", "payments"}
+
+
+async def test_local_request_needs_a_token_like_any_other(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with site.worker() as pact:
+        created = await cli.run("token", "create", "ada", "--scope", "admin", server=site.address)
+
+        with pytest.raises(errors.Unauthenticated):
+            await pact.client.get("unknown")
+        monkeypatch.setenv("TRYPACT_TOKEN", created.out.strip())
+        with pytest.raises(errors.UnknownTransaction):
+            await pact.client.get("unknown")
+
+
+async def test_local_request_is_forwarded_to_the_worker_that_drives_its_transaction(
+    cluster: Site,
+) -> None:
+    async with cluster.worker() as pact, cluster.other_coordinator() as other:
+        async with trypact.Client(other.own_address) as client:
+            branches = shop.branches(has_card=False)
+            await client.execute("order", branches, xid="1", timeout=600, wait_until="pending")
+
+        assert await view(pact, "open", "1") == "unpaid"
+        cluster.books.pay("1")
+        await view(pact, "webhook", "1")
+
+        await until(lambda: cluster.books.orders() == {"1": "paid"})
+
+
+async def test_local_request_ends_with_the_errors_of_a_remote_request(site: Site) -> None:
+    async with site.worker() as pact:
+        await view(pact, "open", "1")
+
+        for address in (site.address, site.own_address):
+            async with trypact.Client(address, request_timeout=0.2) as client:
+                with pytest.raises(errors.OutcomeUnknown, match="pay") as raised:
+                    await client.execute(
+                        "order", shop.branches(has_card=False), xid="1", timeout=600
+                    )
+                assert raised.value.outcome is not None
+            async with trypact.Client(address) as client:
+                with pytest.raises(errors.XidConflict):
+                    await client.execute("order", shop.branches(has_card=True), xid="1")
+            async with trypact.Client(
+                address, installation="0" * 16, request_timeout=0.2
+            ) as client:
+                with pytest.raises(errors.CoordinatorUnavailable, match="installation"):
+                    await client.get("1")
+
+
+@pytest.mark.usefixtures("quick_terms")
+async def test_lost_lease_begins_a_new_term_and_another_worker_serves_meanwhile(
+    cluster: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster.worker() as pact, cluster.other_coordinator():
+        await view(pact, "open", "1")
+        first = cluster.own_address
+        may_begin, run_term = threading.Event(), bootstrap.run_term
+
+        @asynccontextmanager
+        async def delayed_term(*arguments):
+            await until(may_begin.is_set)
+            async with run_term(*arguments) as running:
+                yield running
+
+        monkeypatch.setattr(bootstrap, "run_term", delayed_term)
+        execute_in(
+            cluster.journal, f"DELETE FROM coordinators WHERE address = '{first}' RETURNING 1"
+        )
+        await until(lambda: not cluster.own_address)
+        cluster.books.pay("1")
+        await view(pact, "webhook", "1")
+        await until(lambda: cluster.books.orders() == {"1": "paid"})
+
+        may_begin.set()
+        await until(lambda: cluster.own_address)
+        assert await view(pact, "buy", "2") == "paid"
+
+
+@pytest.mark.usefixtures("quick_terms")
+async def test_blocked_event_loop_keeps_the_lease(cluster: Site) -> None:
+    async with cluster.worker() as pact:
+        heartbeats = "SELECT max(number) FROM heartbeats"
+        before, address = execute_in(cluster.journal, heartbeats), cluster.own_address
+
+        for _ in range(round(SECONDS_MAX * 10)):
+            if execute_in(cluster.journal, heartbeats) != before:
+                break
+            block_for(0.1)
+
+        assert execute_in(cluster.journal, heartbeats) != before
+        assert (await view(pact, "buy", "1"), cluster.own_address) == ("paid", address)
+
+
+async def test_worker_with_a_locked_journal_uses_its_holder_and_then_replaces_it(
+    site: Site,
+) -> None:
+    async with AsyncExitStack() as holder:
+        await holder.enter_async_context(site.other_coordinator())
+        async with site.worker() as pact:
+            assert (await view(pact, "open", "1"), site.own_address) == ("unpaid", "")
+
+            await holder.aclose()
+            site.books.pay("1")
+            await view(pact, "webhook", "1")
+
+            assert site.own_address
+            await until(lambda: site.books.orders() == {"1": "paid"})
+
+
+@pytest.mark.usefixtures("quick_terms")
+async def test_worker_without_its_journal_starts_and_never_uses_another_installation(
+    site: Site, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    staging = Site(tmp_path / "staging", f"sqlite:///{tmp_path}/volume/journal.db")
+    staging.address = site.address
+    async with AsyncExitStack() as production:
+        await production.enter_async_context(site.other_coordinator())
+        async with staging.worker(serve=False, request_timeout=0.3) as pact:
+            with pytest.raises(errors.CoordinatorUnavailable, match="there is no folder"):
+                await pact.client.get("1")
+            assert "cannot start; will retry" in caplog.text
+
+            await production.aclose()
+            (tmp_path / "volume").mkdir()
+
+            await until(lambda: staging.own_address)
+    staging.books.close()
+
+
+async def test_coordinator_surrounds_the_lifespan_and_stops_without_its_queued_calls(
+    site: Site,
+) -> None:
+    installations = []
+
+    @asynccontextmanager
+    async def lifespan(_):
+        await pact.client.ping()
+        installations.append(pact.client.installation)
+        yield
+        late = trypact.message("shop.mail", {"xid": "1"})
+        await pact.client.execute("late", [late], xid="late", wait_until="decided")
+
+    app, pact = site.application(lifespan)
+    assert "trypact-coordinator" not in [each.name for each in threading.enumerate()]
+    async with app.router.lifespan_context(app):
+        assert installations[0]
+
+    assert site.books.differences() == []
+    async with site.worker():
+        await until(site.books.differences)
+        assert site.books.differences() == ["1 is None with {'mail': 1}"]
+
+
+async def test_first_calls_stay_in_their_process_which_finishes_them_before_it_stops(
+    site: Site,
+) -> None:
+    new_shop, _ = site.participants(release="2")
+    async with AsyncExitStack() as new_release, site.worker() as pact:
+        # Under another address, the coordinator does not take it for one of its own process.
+        server = await new_release.enter_async_context(new_shop.serve(coordinator=site.own_address))
+        await server.wait_registered()
+        for number in range(6):
+            assert await view(pact, "buy", f"{number}") == "paid"
+        last = await pact.client.execute(
+            "order", shop.branches(has_card=True), xid="last", wait_until="decided"
+        )
+
+    assert last.confirmed
+    assert set(site.books.orders().values()) == {"paid"}
+    assert {frozenset(site.books.releases_of(xid)) for xid in site.books.orders()} == {
+        frozenset("1")
+    }
+
+
+async def test_worker_refuses_to_start_beside_another_installation(
+    site: Site, tmp_path: Path
+) -> None:
+    staging = Site(tmp_path / "staging")
+    staging.address = site.address
+    starts = [each.other_coordinator() for each in (site, staging)]
+
+    # They start at the same moment, so only the lock makes one of them find the other.
+    results = await asyncio.gather(*(each.__aenter__() for each in starts), return_exceptions=True)
+
+    (refusal,) = [each for each in results if isinstance(each, Exception)]
+    assert "a coordinator with another journal uses this address" in str(refusal)
+    with pytest.raises(errors.EndpointTaken, match="TRYPACT_SERVER"):
+        async with (site, staging)[results.index(refusal)].worker():
+            pass
+    await starts[1 - results.index(refusal)].__aexit__(None, None, None)
+    staging.books.close()
+
+
+async def test_worker_refuses_to_start_at_the_address_of_another_program(site: Site) -> None:
+    port = int(site.address.rpartition(":")[2])
+    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", port)
+
+    async with server:
+        with pytest.raises(errors.EndpointTaken, match="another process uses this address"):
+            async with site.worker():
+                pass
+
+
+async def test_coordinator_changes_no_setting_of_the_process_and_logs_through_logging(
+    site: Site, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def settings() -> object:
+        return (
+            [signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)],
+            (gc.get_threshold(), gc.get_freeze_count()),
+            resource.getrlimit(resource.RLIMIT_NOFILE),
+            (structlog.is_configured(), list(logging.root.handlers), dict(os.environ)),
+        )
+
+    monkeypatch.delattr(os, "umask")
+    caplog.set_level(logging.INFO, "trypact.coordinator")
+    with structlog.testing.capture_logs() as structured:
+        before = settings()
+        async with site.worker() as pact:
+            await view(pact, "buy", "1")
+            assert settings() == before
+
+    assert structured == []
+    assert "coordinator started name=" in caplog.text
+
+
+async def test_testing_kit_starts_neither_the_coordinator_nor_the_relay(
+    site: Site, tmp_path: Path
+) -> None:
+    with isolated():
+        async with site.worker():
+            assert embedded_at(site.address) is None
+            assert not [each for each in asyncio.all_tasks() if "Relay" in repr(each)]
+
+    assert not (tmp_path / "site" / "journal.db").exists()
+
+
+async def test_task_queue_starts_no_coordinator_and_uses_that_of_the_web_workers(
+    site: Site,
+) -> None:
+    pact = flask.Trypact(Flask(__name__), journal=site.journal, coordinator=site.address)
+
+    async with site.other_coordinator():
+        await asyncio.to_thread(pact.client.ping)
+        assert embedded_at(site.address) is None
+    pact.client.close()
+
+
+async def test_administrators_socket_passes_to_the_next_worker(cluster: Site) -> None:
+    async def can_list_tokens() -> bool:
+        return (await cli.run("token", "list", server=cluster.address)).code == 0
+
+    async with AsyncExitStack() as first:
+        await first.enter_async_context(cluster.other_coordinator())
+        async with cluster.other_coordinator():
+            create = ("token", "create", "ada", "--scope", "admin")
+            assert (await cli.run(*create, server=cluster.address)).code == 0
+            await first.aclose()
+
+            await until(can_list_tokens, period_s=0.1)
+
+
+@pytest.mark.usefixtures("quick_terms")
+@pytest.mark.parametrize(
+    ("verb", "clears_id", "has_alarm"),
+    [("open", False, True), ("open", True, False), ("buy", False, False)],
+)
+async def test_new_journal_raises_the_alarm_only_beside_open_branches_of_the_same_fence(
+    site: Site, tmp_path: Path, verb: str, clears_id: bool, has_alarm: bool
+) -> None:
+    async with site.worker() as pact:
+        await view(pact, verb, "1")
+        await until(lambda: not site.books.differences())
+    if clears_id:
+        with site.books.engine.begin() as db:
+            db.execute(text("UPDATE trypact_fence SET reason = '' WHERE xid = ''"))
+    site.journal = f"sqlite:///{tmp_path}/new.db"
+    journal = shop.engine_of(site.journal)
+
+    def has_read_all_fences() -> bool:
+        with journal.connect() as db:
+            stored = db.scalar(text("SELECT content FROM objects WHERE kind = 'unread'"))
+        return b"since" not in stored
+
+    async with site.worker():
+        await until(has_read_all_fences, period_s=0.05)
+        await until(lambda: site.own_address)
+        assert ("The journal has lost history" in await findings(site)) == has_alarm
+    journal.dispose()
+
+
+async def test_coordinator_of_another_machine_becomes_a_finding_when_it_stays(
+    cluster: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(coordinator_status, "INTERVAL_S", 0.05)
+    # Nothing listens at its address on this machine.
+    replica = Settings(
+        journal=cluster.journal,
+        listen="127.0.0.1:0",
+        advertise=free_address(),
+        owner="replica",
+        admin_socket=OFF,
+    )
+    async with cluster.worker() as pact, cluster.other_coordinator(), bootstrap.running(replica):
+        assert await view(pact, "buy", "1") == "paid"
+        assert "Another machine" not in await findings(cluster)
+
+        monkeypatch.setattr(other_machines, "OVERLAP_S_MAX", 0)
+
+        await until(lambda: caplog.text.count("another machine uses this journal") == 2)
+        assert "uses the journal of this application: replica." in await findings(cluster)
+
+
+@pytest.mark.processes
+async def test_server_shares_the_address_only_with_workers_that_have_its_journal(
+    cluster: Site, postgres_server, runtime_folder: Path
+) -> None:
+    environment = {"XDG_RUNTIME_DIR": str(runtime_folder)}
+    other_journal = postgres_server.create_database()
+    async with AsyncExitStack() as stack:
+        async with cluster.worker() as pact:
+            await view(pact, "open", "1")
+            refused = await cli.run_process(
+                "serve", "--listen", cluster.address, "--journal", other_journal
+            )
+            server, address = await asyncio.to_thread(
+                start_coordinator, cluster.journal, cluster.address, environment
+            )
+            stack.callback(server.kill)
+        async with cluster.worker(journal=None) as pact:
+            cluster.books.pay("1")
+            await view(pact, "webhook", "1")
+            await until(lambda: cluster.books.orders() == {"1": "paid"})
+            await until(lambda: not cluster.books.differences())
+        await until(lambda: any(runtime_folder.glob("trypact/*.sock")))
+
+    postgres_server.drop_database(other_journal)
+    assert address == cluster.address
+    assert "a coordinator with another journal uses this address" in refused.error
+
+
+async def test_worker_starts_beside_a_server_that_has_the_address_and_the_journal(
+    cluster: Site,
+) -> None:
+    settings = Settings(journal=cluster.journal, listen=cluster.address, admin_socket=OFF)
+
+    async with bootstrap.running(settings), cluster.worker() as pact:
+        assert await view(pact, "buy", "1") == "paid"
+
+
+async def test_settings_come_from_the_variables_and_the_file_of_a_server(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = tmp_path / "trypact.toml"
+    file.write_text('default-timeout = "1ms"\nhttp-listen = "127.0.0.1:1"\n')
+    monkeypatch.setenv("TRYPACT_CONFIG", str(file))
+
+    async with site.worker() as pact:
+        with pytest.raises(errors.TransactionCancelled):
+            await pact.client.execute("order", shop.branches(has_card=False))
+
+    assert "ignores some settings settings='http-listen'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"journal": "memory:"}, "is not persistent"),
+        ({"journal": "journal.db"}, "is not a journal URL; use sqlite:///file.db"),
+        ({"journal": "sqlite://journal.db"}, "needs three slashes"),
+        ({"journal": Path("journal.db")}, "journal must be a URL"),
+        ({"coordinator": "192.0.2.1:7000"}, "must be a loopback address"),
+        ({"coordinator": "127.0.0.1:1,127.0.0.1:2"}, "must be one loopback address"),
+        ({"outbox": "outbox"}, "outbox must be a trypact.outbox.Outbox"),
+        ({"participants": []}, "outbox requires a participant"),
+    ],
+)
+async def test_invalid_argument_stops_the_worker_with_its_cause(
+    site: Site, arguments: dict[str, object], message: str
+) -> None:
+    with pytest.raises(errors.InvalidRequest, match=message):
+        async with site.worker(**arguments):
+            pass
