@@ -23,6 +23,7 @@ jobs:
           - simulation-tests
           - sdk-tests
           - fence-tests
+          - embedded-tests
           - language-tests
           - ability-tests
           - shop-tests

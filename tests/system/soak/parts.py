@@ -69,6 +69,8 @@ PYTEST_PARTS = {
     "simulation-tests": PytestPart(["tests/coordinator/sim"], workers=2),
     "sdk-tests": PytestPart(["tests/sdk"]),
     "fence-tests": PytestPart(["tests/sdk/fence"]),
+    # Each test runs several web workers under load.
+    "embedded-tests": PytestPart(["tests/sdk/embedded"], workers=1),
     "language-tests": PytestPart(["tests/sdk/languages"]),
     "ability-tests": PytestPart(["tests/sdk/languages/abilities"]),
     "shop-tests": PytestPart(["tests/shop"]),
