@@ -191,8 +191,8 @@ CONFIGURATION_HEAD = """\
 # Coordinator configuration
 
 `trypact serve` and `trypact dev` read their settings from flags, environment variables and a TOML
-file (`--config FILE`). Flags override environment variables, which override the file. The keys of
-the file are the flags without the leading dashes, as in
+file (`--config FILE` or `TRYPACT_CONFIG`). Flags override environment variables, which override the
+file. The keys of the file are the flags without the leading dashes, as in
 [deploy/coordinator.toml](../../deploy/coordinator.toml).
 [Durations](commands.md#durations-and-times) need a unit, as in `250ms`, `5s` or `6mo`.
 
