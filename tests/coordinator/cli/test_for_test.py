@@ -25,6 +25,7 @@ PAY = {"action": "shop.pay"}
 ACTIONS = [
     *({"verb": verb, "kinds": ["tcc"]} for verb in ("hold", "seat", "pay", "credit")),
     {"verb": "remind", "kinds": ["message"]},
+    {"verb": "book", "kinds": ["tcc", "message"], "rate_limit": {"name": "api", "per_second": 0.1}},
 ]
 
 
@@ -166,6 +167,17 @@ async def test_advance_does_not_expire_the_reservations_of_later_orders(shop):
     await shop.order("later", 1, SEAT, HOLD | {"after": ["seat"]}, until="settled")
 
     assert await shop.state("later") == "confirmed"
+
+
+async def test_advance_by_zero_runs_the_calls_that_wait_for_a_rate_limit(shop):
+    book = {"action": "shop.book"}
+    await shop.order("limited", 30, book, book | {"id": "mail", "kind": "message"})
+
+    await shop.advance(0)
+
+    assert [shop.calls["limited", "book", each] for each in ("try", "confirm", "deliver")] == [
+        1
+    ] * 3
 
 
 async def test_advance_by_zero_waits_for_the_cancels_of_a_withdrawn_order(shop):

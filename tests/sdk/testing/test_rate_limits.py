@@ -5,7 +5,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from trypact import PENDING, RateLimit, saga
+from trypact import PENDING, RateLimit, RetryLater, message, saga
 from trypact.fence import sqlite_engine
 from trypact.outbox import Outbox
 from trypact.testing import Environment, StandIn
@@ -49,3 +49,21 @@ async def test_advance_without_a_time_runs_the_woken_polls_that_wait_for_a_rate_
         await env.advance()
 
         assert [(await env.get(xid)).state for xid in xids] == 3 * ["confirmed"]
+
+
+async def test_advance_without_a_time_runs_the_messages_that_wait_but_not_their_retries() -> None:
+    sent = []
+
+    def send(number: int) -> None:
+        sent.append(number)
+        raise RetryLater(after=0.1)
+
+    async with Environment([StandIn("mail.send", send, rate_limit=RateLimit("smtp", 0.5))]) as env:
+        for number in range(4):
+            await env.execute("mail", [message("mail.send", number)])
+        await env.advance(seconds=1)
+        assert sent == [0]
+
+        await env.advance()
+
+        assert set(sent) == {0, 1, 2, 3}

@@ -240,13 +240,17 @@ class Pacing:
         pacers = (queue.pacer for queue in self._queues.values())
         return min((each.free_at for each in pacers if each and each.per_second), default=NEVER)
 
-    def woken_call_at(self) -> int:
-        """Return the same for the limits for which a woken call waits."""
+    def requested_call_at(self, *, with_first_calls: bool) -> int:
+        """Return the same for the limits for which a woken call waits, or a first call.
+
+        Retries and other polls never count, because they can keep a queue filled for ever.
+        """
         earliest = NEVER
         for pacer, waiting in self._all_waiting():
             tx = self._peek(waiting.xid)
             branch = tx.branch(waiting.branch_id) if tx else None
-            if branch and branch.woken_attempt and pacer.per_second:
+            is_first = with_first_calls and waiting.attempt <= 1
+            if branch and (is_first or branch.woken_attempt) and pacer.per_second:
                 earliest = min(earliest, pacer.free_at)
         return earliest
 
