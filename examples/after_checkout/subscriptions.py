@@ -6,7 +6,7 @@ from typing import Annotated
 
 import payments
 import trypact
-from fastapi import APIRouter, Body
+from fastapi import APIRouter, Body, HTTPException
 from payments import AUTHORIZE, Amount
 from service import Buyer, client, engine, shop, sql
 from sqlalchemy import Connection
@@ -50,9 +50,12 @@ def subscribe(
     insert = """
         INSERT INTO subscriptions (buyer, number, card, cents)
         VALUES (:buyer, :number, :card, :cents)
-        ON CONFLICT (buyer, number) DO UPDATE SET card = :card"""
+        ON CONFLICT (buyer, number) DO UPDATE SET card = :card
+        WHERE subscriptions.ends_on IS NULL"""
     with engine.begin() as db:
-        sql(db, insert, buyer=buyer, number=number, card=card, cents=MONTHLY_CENTS)
+        stored = sql(db, insert, buyer=buyer, number=number, card=card, cents=MONTHLY_CENTS)
+        if stored.rowcount == 0:
+            raise HTTPException(409, "ended")  # A new subscription needs a new number.
 
 
 @router.delete("/subscriptions/{number}", status_code=204)

@@ -122,3 +122,9 @@ def test_declined_period_is_charged_again_when_its_row_is_deleted(shop):
     renew(shop)
 
     assert periods(shop) == ["paid"]
+
+
+def test_ended_subscription_is_not_reported_as_begun(shop):
+    shop.request("DELETE", "/subscriptions/1")
+
+    assert shop.request("PUT", "/subscriptions/1", {"card": "good"}) == "ended"
