@@ -26,4 +26,4 @@ def webhook(event: Annotated[str, Body()], subject: Annotated[str, Body()]) -> N
         case "payment.changed":
             client.wake(subject, AUTHORIZE)
         case "refund.failed":
-            refunds.pay_out_again(subject)
+            refunds.on_failed_refund(subject)

@@ -5,13 +5,15 @@ from typing import Annotated
 
 import changes
 import limits
+import payments
 import trypact
 from fastapi import APIRouter, Body
 from payments import AUTHORIZE, Amount
-from service import Buyer, OwnOrder, client, order_xid, shop, sql
+from service import Buyer, OwnOrder, client, engine, order_xid, shop, sql
 from sqlalchemy import Connection
 from status import Status, status
 from trypact import Call, Refuse, RetryLater, message, saga, tcc
+from trypact.fence import Effect
 
 PRICE_CENTS = 1200
 TIME_TO_PAY_S = 1800
@@ -32,6 +34,7 @@ class Order:
 
 PLACE = trypact.TccAction("shop.place", request=Order)
 LAPSE = trypact.MessageAction("shop.lapse", request=str)
+RELEASE = trypact.MessageAction("shop.release", request=str)
 
 
 @router.put("/orders/{number}")
@@ -49,6 +52,7 @@ def place(
         tcc(PLACE, order, retry_for=10),
         saga(AUTHORIZE, amount, after=[PLACE], share_result=True, retry_for=10),
         message(LAPSE, xid, delay=AUTHORIZATION_S),
+        message(RELEASE, xid, after=[LAPSE], delay=AUTHORIZATION_S),
     ]
     client.execute("order", branches, xid=xid, timeout=TIME_TO_PAY_S, wait_until="pending")
     if old_xid:
@@ -95,6 +99,16 @@ def lapse(call: Call[str], db: Connection) -> None:
             raise RetryLater(after=60)
         case "authorized":
             cancel_order(db, call.request, "lapsed")
+
+
+@shop.external().message(RELEASE, rate_limit=payments.RATE)
+def release(call: Call[str], effect: Effect) -> None:
+    """Close the payment of a lapsed order, which your staff may have captured in the dashboard."""
+    select = "SELECT payment FROM orders WHERE xid = :xid AND state = 'cancelled'"
+    with engine.connect() as db:
+        payment = sql(db, select, xid=call.request).scalar()
+    if payment:
+        payments.close(effect, payment)
 
 
 def cancel_order(db: Connection, xid: str, cause: str) -> None:

@@ -57,9 +57,13 @@ class Authorize:
         # The Try stores the payment's id before it shows the page or uses a card. So a payment
         # whose id is not stored can never be authorized, and need not be found.
         if payment := call.try_result(AUTHORIZE):
-            path = f"/payments/{payment.id}"
-            if send(effect, "GET", path)["status"] not in ("closed", "declined"):
-                send(effect, "POST", f"{path}/close")
+            close(effect, payment.id)
+
+
+def close(effect: Effect, payment_id: str) -> None:
+    """Release an authorization. For captured money this keeps failing, which calls an operator."""
+    if send(effect, "GET", f"/payments/{payment_id}")["status"] not in ("closed", "declined"):
+        send(effect, "POST", f"/payments/{payment_id}/close")
 
 
 def capture(effect: Effect, payment_id: str) -> None:

@@ -81,16 +81,16 @@ class Shop:
         assert self.ship()["state"] == "paid"
         return self.payments()[0]
 
-    def advance(self, seconds=1, **time):
-        """Deliver the webhooks, and let at least a second pass, because of the rate limit."""
+    def advance(self, **time):
+        """Deliver the webhooks, and let the time pass."""
         while provider.webhooks:
             assert self.request("POST", "/webhook", provider.webhooks.popleft()) is None
-        self.env.advance(seconds=seconds, **time)
+        self.env.advance(**time)
 
     def forget(self):
         """Let the coordinator's outcomes and the fence's rows pass their retention."""
-        self.advance(days=110)
-        skip_at_provider(days=110)
+        self.advance(days=150)
+        skip_at_provider(days=150)
         self.sql("TRUNCATE trypact_fence")
 
     def payments(self):

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import provider
 import pytest
 import refunds
 from harness import BUYER, at_provider, second_refusal, skip_at_provider, together
@@ -118,7 +119,7 @@ def test_refund_that_keeps_failing_calls_an_operator(shop, payment):
         shop.advance()
         fail_last_refund(payment)
 
-    shop.advance()
+    shop.advance(seconds=1)
 
     assert shop.stuck() == [f"refund.again-{payment.refunds[-1].id}"]
     at_provider.post(f"/payments/{payment.id}/refunds", json={"cents": 400})
@@ -132,3 +133,40 @@ def test_rejected_refund_calls_an_operator_and_blocks_nothing(shop, payment):
     shop.advance(minutes=2)
     assert shop.stuck() == [f"refund-1-order-{BUYER}-1"]
     assert amounts(payment) == [2400]
+
+
+def test_failed_refund_of_the_staff_calls_an_operator(shop, payment):
+    at_provider.post(f"/payments/{payment.id}/refunds", json={"cents": 2400})
+
+    fail_last_refund(payment)
+    shop.advance(seconds=1)
+
+    assert shop.stuck() == [f"refund.again-{payment.refunds[0].id}"]
+
+
+def test_review_does_not_repeat_what_the_webhook_has_started(shop, network, payment):
+    shop.refund(1, cents=400)
+    shop.advance()
+    fail_last_refund(payment)
+    # The replacement ends without a refund, as after an operator's skip.
+    network.after["refunds"] = payment.refunds.pop
+    shop.advance()
+
+    skip_at_provider(days=100)
+    shop.advance(days=100)
+
+    assert (amounts(payment), shop.stuck()) == ([], [])
+    at_provider.post(f"/payments/{payment.id}/refunds", json={"cents": 400})
+
+
+def test_failed_refund_is_found_without_its_webhook(shop, payment):
+    shop.refund(1, cents=400)
+    for _ in range(refunds.FAILURES_MAX):
+        shop.advance()
+        assert amounts(payment) == [400]
+        fail_last_refund(payment)
+        provider.webhooks.clear()
+        shop.advance(days=45, minutes=1)
+
+    assert shop.stuck() == [f"refund.again-{payment.refunds[-1].id}"]
+    at_provider.post(f"/payments/{payment.id}/refunds", json={"cents": 400})

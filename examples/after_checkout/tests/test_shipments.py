@@ -2,8 +2,9 @@
 
 from functools import partial
 
+import checkout
 import pytest
-from harness import skip_at_provider, together
+from harness import BUYER, at_provider, skip_at_provider, together
 
 LAPSED = {"state": "cancelled", "cause": "lapsed"}
 
@@ -50,15 +51,39 @@ def test_nothing_ships_after_the_authorization_has_lapsed(shop, network, moment)
     assert ending(shop) == (0, "closed")
 
 
-def test_order_that_is_not_shipped_releases_its_goods(shop):
+def test_order_that_is_not_shipped_releases_its_goods_and_its_authorization(shop):
     shop.authorized()
 
     shop.advance(days=7)
 
     assert shop.status() == LAPSED
     assert shop.ship() == "not_authorized"
-    skip_at_provider(days=7.1)
+    shop.advance()
     assert ending(shop) == (0, "closed")
+
+
+def test_lapse_waits_for_a_late_confirm(shop, monkeypatch):
+    monkeypatch.setattr(checkout, "AUTHORIZATION_S", 10)
+    shop.env.faults("shop.place", "confirm").then_fail()
+    shop.authorized()
+    shop.advance(minutes=1)
+
+    shop.env.clear_faults()
+    shop.advance(minutes=2)
+
+    assert shop.status() == LAPSED
+    assert ending(shop) == (0, "closed")
+
+
+def test_lapse_calls_an_operator_after_a_capture_in_the_dashboard(shop):
+    shop.authorized()
+    (payment,) = shop.payments()
+    at_provider.post(f"/payments/{payment.id}/capture")
+
+    shop.advance(days=7, minutes=2)
+
+    assert (shop.status(), shop.stuck()) == (LAPSED, [f"order-{BUYER}-1"])
+    payment.status = "closed"  # The operator returns the money.
 
 
 def test_capture_with_a_lost_reply_ships_even_after_the_last_day(shop, network):
