@@ -30,6 +30,8 @@ AGAIN = {"Retry-After": "1"}
         (errors.NotDecided("secret"), 503, AGAIN),
         (errors.TryUnsettled("secret"), 503, AGAIN),
         (errors.LimitExceeded("secret"), 400, {}),
+        (errors.InvalidRequest("secret", (errors.FieldViolation("name", "secret"),)), 400, {}),
+        (errors.InvalidRequest("secret"), 503, AGAIN),
         (errors.XidConflict(), 422, {}),
         (errors.BranchConflict(), 422, {}),
         (errors.AlreadyConfirmed(), 410, {}),
