@@ -83,8 +83,9 @@ class Site:
         self.store = MemoryStore(lambda: T0 + loop.now_us)
         # By xid and branch id. A branch belongs to the participant with its first letter.
         self.rows: dict[tuple[str, str], FenceStatus] = {}
-        # The branch ids whose rows are those of messages.
+        # The branch ids whose rows are those of messages, and those of tcc branches.
         self.messages: set[str] = set()
+        self.reservations: set[str] = set()
         self.errors: dict[str, Unknown] = {}
         self.cleaned_until = 0
         # With several databases, the last one has all rows.
@@ -93,10 +94,12 @@ class Site:
         self.skips: list[str] = []
         self.hung: set[str] = set()
         self.calls: list[str] = []
+        self.last_call: Call | None = None
         # By branch id; the default is OK.
         self.answers: dict[str, Answer] = {}
         for name in "ab":
-            self.store.put(Instance(name, "1", name, (("do", (Kind.SAGA, Kind.MESSAGE)),), T0))
+            kinds = (Kind.TCC, Kind.SAGA, Kind.MESSAGE)
+            self.store.put(Instance(name, "1", name, (("do", kinds),), T0))
 
     async def start(self, **policy: int) -> None:
         settings = replace(SETTINGS, reconcile_every_ms=RuntimeSettings().reconcile_every_ms)
@@ -115,6 +118,7 @@ class Site:
 
     async def _answer(self, call: Call) -> Answer:
         self.calls.append(f"{call.operation.name} {call.branch_id}")
+        self.last_call = call
         answer = self.answers.get(call.branch_id, Ok())
         if (
             call.operation is Operation.TRY
@@ -135,6 +139,7 @@ class Site:
         if self.databases and query.database != self.databases[-1]:
             return FencePage((), T0, databases=None if query.database else self.databases)
         kinds = dict.fromkeys(self.messages, Kind.MESSAGE)
+        kinds |= dict.fromkeys(self.reservations, Kind.TCC)
         rows = tuple(
             FenceRow(*key, f"{name}.do", kinds.get(key[1], Kind.SAGA), status, T0)
             for key, status in self.rows.items()
@@ -805,6 +810,27 @@ async def test_lost_cancel_waits_for_the_fence_with_a_shared_result(site: Site) 
 
     tx = await site.after(100)
     assert (tx.decision, tx.branches[0].result) == (Decision.CANCEL, b"7")
+
+
+@on_virtual_time
+async def test_replayed_confirm_receives_the_result_of_its_follower(site: Site) -> None:
+    steps = (
+        BranchSpec("a", Kind.TCC, "a.do"),
+        BranchSpec("b", Kind.SAGA, "b.do", after=("a",), share_result=True),
+    )
+    site.answers["b"] = Ok(b"7")
+    await site.coordinator.initiators.execute(
+        Spec("x", "n", 60_000, b"1"), steps, WaitUntil.SETTLED
+    )
+    await site.coordinator.writer.flush()
+    first = site.last_call
+    site.reservations.add("a")
+    site.rows["x", "a"] = F.TRIED
+
+    await site.replay("a", Operation.CONFIRM)
+
+    assert (first.is_replay, site.last_call.is_replay) == (False, True)
+    assert first.shared_results == site.last_call.shared_results == (("b", "b.do", b"7"),)
 
 
 @on_virtual_time
