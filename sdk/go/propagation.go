@@ -130,7 +130,7 @@ func (c *Client) Join(
 		work, unsettled := t.end()
 		if err != nil && (isRejected || unsettled != nil || len(t.branchIDs) > 0 || work.Calls != nil) {
 			failure := shorten(fmt.Sprintf("in call %s: %v", nameOf(request), err))
-			t.abandon(ctx, path, "ended", map[string]any{"failure": failure, "secret": t.opening.secret()})
+			_ = t.abandon(ctx, path, "ended", map[string]any{"failure": failure, "secret": t.opening.secret()})
 		}
 	}()
 	if err := block(t.bind(ctx), t); err != nil {

@@ -6,7 +6,10 @@ import (
 	"database/sql"
 	"encoding/json"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
+	"path"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -50,6 +53,29 @@ func TestHTTPStatusDistinguishesFinalRejectionsFromThoseToRetry(t *testing.T) {
 	} {
 		expectStatus(t, &trypact.RequestRefusedError{Code: code}, want...)
 	}
+}
+
+func TestRunReportsNoCancelIfAnotherRunCommitsBeforeItsRollback(t *testing.T) {
+	codes := map[string]string{"commit": "CALL_NOT_JOINED", "rollback": "ALREADY_CONFIRMED"}
+	coordinator := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if code, ok := codes[path.Base(r.URL.Path)]; ok {
+			w.Header().Set("Content-Type", "application/problem+json")
+			w.WriteHeader(http.StatusConflict)
+			fmt.Fprintf(w, `{"code": %q}`, code)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		fmt.Fprint(w, `{"xid": "17", "decision": "undecided"}`)
+	}))
+	defer coordinator.Close()
+	client := &trypact.Client{URL: coordinator.URL}
+
+	request := trypact.Request{Name: "order", Xid: "17", Requires: []string{"wallet"}}
+	_, err := client.Run(t.Context(), request, func(context.Context, *trypact.Transaction) error {
+		return nil
+	})
+
+	expectStatus(t, err, 410, "done_earlier")
 }
 
 func TestXidOfMatchesTheSharedVectors(t *testing.T) {

@@ -12,7 +12,9 @@ import pytest
 import trypact
 from google.protobuf.struct_pb2 import Struct
 from trypact import errors
+from trypact._client import rpc
 from trypact.contrib.http import status_of
+from trypact.v1.initiator_pb2 import CommitRequest
 
 from tests.sdk.client import grpc_seller as over_grpc
 from tests.sdk.client import http_seller as over_http
@@ -579,3 +581,26 @@ async def test_call_stays_ended_after_a_restart(
         await world.start()
 
     assert world.bank.account == (65, 0)
+
+
+@pytest.mark.parametrize(("is_rollback_lost", "status"), [(False, 410), (True, 503)])
+async def test_run_without_a_receipt_reports_no_cancel_if_another_run_commits_before_its_rollback(
+    client: trypact.Client, monkeypatch: pytest.MonkeyPatch, is_rollback_lost: bool, status: int
+) -> None:
+    call = rpc.RpcClient.call
+
+    def commit_before_rollback(self: Any, method: Any, *arguments: Any, **options: Any) -> Any:
+        if method is rpc.ROLLBACK:
+            yield from call(self, rpc.COMMIT, CommitRequest(xid=XID, branch_ids=["freeze"]), 10)
+            if is_rollback_lost:
+                raise errors.CoordinatorUnavailable
+        return (yield from call(self, method, *arguments, **options))
+
+    monkeypatch.setattr(rpc.RpcClient, "call", commit_before_rollback)
+    with pytest.raises(errors.TrypactError) as caught:
+        async with client.transaction("order", xid=XID, requires=[]) as tx:
+            await tx.try_("bank.freeze", {"amount": 30})
+            (await tx.outgoing("transfer")).set_status(200)
+
+    assert (await client.wait(XID)).confirmed
+    assert status_of(caught.value).status == status

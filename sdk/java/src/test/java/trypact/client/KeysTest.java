@@ -5,15 +5,17 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import com.sun.net.httpserver.HttpServer;
 import java.io.File;
 import java.io.IOException;
+import java.net.InetSocketAddress;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletionException;
 import org.junit.jupiter.api.Test;
 import trypact.internal.Json;
 
-/** The xid of a key, and the HTTP status of an exception. No request is sent. */
+/** The xid of a key, and the HTTP status of an exception. No coordinator is needed. */
 class KeysTest {
   private static Object[] partsOf(JsonNode vector) {
     return vector.get("parts").valueStream().map(JsonNode::textValue).toArray();
@@ -58,6 +60,33 @@ class KeysTest {
             "OVERLOADED", new HttpError(503, "retry"))
         .forEach((code, error) ->
             assertEquals(error, Client.httpStatus(new RequestRefused("x", code, ""))));
+  }
+
+  @Test
+  void commitReportsNoCancelIfAnotherRunCommitsBeforeItsRollback() throws IOException {
+    var codes = Map.of("commit", "CALL_NOT_JOINED", "rollback", "ALREADY_CONFIRMED");
+    var coordinator = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+    coordinator.createContext(
+        "/",
+        exchange -> {
+          String code = codes.get(new File(exchange.getRequestURI().getPath()).getName());
+          var body = code == null ? Map.of("xid", "17") : Map.of("code", code);
+          String type = code == null ? "application/json" : "application/problem+json";
+          exchange.getResponseHeaders().set("content-type", type);
+          exchange.sendResponseHeaders(code == null ? 200 : 409, 0);
+          Json.MAPPER.writeValue(exchange.getResponseBody(), body);
+        });
+    coordinator.start();
+    try {
+      String url = "http://127.0.0.1:" + coordinator.getAddress().getPort();
+      var order = Client.builder().url(url).build().transaction("order", "17").requires("wallet");
+
+      var error = assertThrows(RequestRefused.class, () -> order.run(_ -> null));
+
+      assertEquals(new HttpError(410, "done_earlier"), Client.httpStatus(error));
+    } finally {
+      coordinator.stop(0);
+    }
   }
 
   @Test
