@@ -12,7 +12,7 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(1, 9), pytest.param(range(9, 300), marks=pytest.mark.soak)],
+    [range(1, 3), pytest.param(range(3, 300), marks=pytest.mark.soak)],
     ids=["few", "many"],
 )
 @pytest.mark.parametrize("kind", [FailingPivots, FailingPivotsInCluster])
@@ -23,6 +23,7 @@ def test_coordinator_keeps_the_invariants_while_operators_decide_for_pivots(
         run_seed(seed, kind)
 
 
+@pytest.mark.soak
 def test_simulator_completes_interrupts_and_rejects_decisions_for_pivots() -> None:
     events = (
         "has CONFIRM in place of its pivot",
