@@ -43,6 +43,22 @@ def response(status: int, body: object, **headers: str) -> Respond:
     return respond
 
 
+def raw(data: bytes, *, repeated: bytes = b"", pause_s: float = 0) -> Respond:
+    """Return a response that ignores HTTP, and that repeats some bytes for ever."""
+
+    async def respond(request: web.Request) -> web.StreamResponse:
+        transport = request.transport
+        assert transport is not None
+        transport.write(data)
+        while repeated and not transport.is_closing():
+            transport.write(repeated)
+            await last_for(pause_s)
+        transport.close()
+        return web.Response()
+
+    return respond
+
+
 class Received(NamedTuple):
     body: dict[str, Any]
     headers: dict[str, str]

@@ -124,8 +124,8 @@ def _require_failed_handler(draft: Draft, pivot: Branch) -> None:
     if not _has_handler_failed(draft.tx, pivot):
         raise PivotSent(
             f"the latest call of {subject} has not returned an error of its handler, so it may "
-            f"have taken effect, or may still do so. Repair {participant}, and retry the "
-            "transaction"
+            f"have taken effect, or may still do so. Repair {participant}, and "
+            f"{'resume' if draft.tx.paused else 'retry'} the transaction"
         )
     if draft.now < pivot.handler_may_run_until:
         seconds = -((draft.now - pivot.handler_may_run_until) // SECOND)

@@ -132,6 +132,15 @@ def test_restart_delays_the_command_only_if_a_retry_may_have_been_sent(is_due: b
     assert bool(refund.rejection()) == (is_due and epoch == 2)
 
 
+def test_lost_history_delays_the_command_because_it_may_have_had_a_resume() -> None:
+    refund = Return(RAISED)
+    refund.apply(PauseCommand("ada", "checking"))
+
+    refund.tx = step(refund.tx, Recovered(2), refund.now, Policy(lost_epoch=1)).transaction
+
+    assert "an earlier call" in refund.rejection()
+
+
 def test_closed_row_is_no_evidence_of_a_lost_decision() -> None:
     refund = Return(RAISED)
     refund.apply(CLOSE)

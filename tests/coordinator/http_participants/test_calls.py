@@ -37,9 +37,9 @@ from tests.support.http_participant import (
     SECRET,
     USE,
     Deployment,
-    Respond,
     Service,
     deployed,
+    raw,
     response,
     secret_of,
 )
@@ -112,22 +112,6 @@ async def test_call_carries_the_trace_of_its_initiator(harness: Harness, service
 
     await until(lambda: service.operations("x") == ["try", "confirm"])
     assert {call.headers["traceparent"] for call in service.calls} == {parent}
-
-
-def raw(data: bytes, *, repeated: bytes = b"", pause_s: float = 0) -> Respond:
-    """Return a response that ignores HTTP, and that repeats some bytes for ever."""
-
-    async def respond(request: web.Request) -> web.StreamResponse:
-        transport = request.transport
-        assert transport is not None
-        transport.write(data)
-        while repeated and not transport.is_closing():
-            transport.write(repeated)
-            await last_for(pause_s)
-        transport.close()
-        return web.Response()
-
-    return respond
 
 
 HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n"

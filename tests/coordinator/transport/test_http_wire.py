@@ -225,7 +225,7 @@ def test_body_of_a_retry_gives_its_reason_and_an_exact_delay() -> None:
 def test_retry_with_a_foreign_body_may_come_from_a_proxy(content_type: str, body: bytes) -> None:
     reason = "HTTP 503 with Retry-After, possibly from a proxy"
 
-    assert answer_of(503, content_type, "1", body, 0) == Retry(1_000, reason)
+    assert answer_of(503, content_type, "1", body, 0) == Retry(1_000, reason, is_foreign=True)
 
 
 @given(st.sampled_from([200, 202, 409, 429, 500, 503]), st.text(), st.binary())
