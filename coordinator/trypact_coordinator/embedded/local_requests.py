@@ -16,8 +16,10 @@ from trypact._protocol.metadata import Metadata
 
 from trypact_coordinator.server.grpc_server import Server
 
-_TIMED_OUT = status_pb2.Status(code=code_pb2.DEADLINE_EXCEEDED, message="Deadline Exceeded")
-_ENDED = status_pb2.Status(
+_TIMED_OUT: Message = status_pb2.Status(
+    code=code_pb2.DEADLINE_EXCEEDED, message="Deadline Exceeded"
+)
+_ENDED: Message = status_pb2.Status(
     code=code_pb2.UNAVAILABLE, message="the coordinator of this process has stopped"
 )
 
