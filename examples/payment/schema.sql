@@ -7,5 +7,6 @@ CREATE TABLE orders (
     xid varchar(128) PRIMARY KEY,
     item varchar(64) NOT NULL,
     state varchar(16) NOT NULL,  -- 'unpaid', and later 'paid' or 'cancelled'
+    payment varchar(64),  -- the provider's id of its payment, once it is paid
     cause varchar(16)  -- why it was cancelled, such as 'expired' or 'withdrawn'
 );

@@ -22,7 +22,7 @@ app.put("/orders/:number", express.json(), async (request, response) => {
   const branches = [
     Hold.with(order, retry),
     Place.with(order, retry).follows(Hold),
-    Pay.with(order, retry).follows(Place),
+    Pay.with(order, { ...retry, shareResult: true }).follows(Place),
   ];
   const options = { key: keyOf(request), timeoutMs: 30 * MINUTE_MS };
   const outcome = await client.start("order", branches, options);

@@ -2,7 +2,7 @@
 
 import pg from "pg";
 import { Participant, publish, Refuse } from "trypact";
-import { Hold, OrderPaid, Place } from "./actions.js";
+import { Hold, OrderPaid, type Page, Place } from "./actions.js";
 
 export const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
 export const shop = new Participant(pool);
@@ -27,9 +27,11 @@ shop.tcc(Place, {
     const sql = "INSERT INTO orders (xid, item, state) VALUES ($1, $2, 'unpaid')";
     await db.query(sql, [xid, payload.item]);
   },
-  async confirm(db, { xid, payload }) {
+  async confirm(db, call) {
+    const { xid, payload } = call;
     await publish(db, OrderPaid, xid, { xid, item: payload.item });
-    await db.query("UPDATE orders SET state = 'paid' WHERE xid = $1", [xid]);
+    const sql = "UPDATE orders SET state = 'paid', payment = $1 WHERE xid = $2";
+    await db.query(sql, [call.resultOf<Page>("pay").id, xid]);
   },
   async cancel(db, { xid, cause }) {
     const sql = "UPDATE orders SET state = 'cancelled', cause = $1 WHERE xid = $2";

@@ -251,12 +251,14 @@ class Shop(AsyncExitStack):
         is_pivot: bool = False,
     ) -> bool:
         """Send the route's branches with other time limits; return whether the order is open."""
-        options = {"pivot": True} if is_pivot else {"retry_for_ms": retry_for_s * 1000}
-        branches = [
-            {"action": "shop.hold"},
-            {"action": "shop.place", "after": ["hold"]},
-            {"action": "shop.pay", "kind": "saga", "after": ["place"], **options},
-        ]
+        pay = {"action": "shop.pay", "kind": "saga", "share_result": True}
+        branches: list[dict[str, object]] = [{"action": "shop.hold"}]
+        if is_pivot:
+            # It has no row, whose Confirm would need a result that an operator cannot give.
+            branches.append(pay | {"after": ["hold"], "pivot": True})
+        else:
+            branches.append({"action": "shop.place", "after": ["hold"]})
+            branches.append(pay | {"after": ["place"], "retry_for_ms": retry_for_s * 1000})
         payload = {"payload": order.content | {"cents": CENTS}}
         body = {
             "name": "order",
@@ -391,7 +393,10 @@ class Shop(AsyncExitStack):
         kept = [each.cents for each in payments if each.status in ("paid", "refunding")]
         failures = [reason for status, reason in order.placings if status == 409]
         successes = [body for status, body in order.placings if status == 200 and "paid" in body]
+        stored = self.sql(f"SELECT payment FROM orders WHERE xid = '{order.xid}'")
+        paid_ids = [each.id for each in payments if each.status == "paid"]
         faults = {
+            "the payment's id is not stored": is_paid and [each for (each,) in stored] != paid_ids,
             "the order is still unpaid": state == "unpaid",
             "the cause is missing": state == "cancelled",
             "the money differs from the order": kept != [CENTS] * is_paid,

@@ -629,7 +629,7 @@ async def test_operator_decides_for_an_external_pivot_unless_it_is_running(shop:
     await until(lambda: min(shop.provider.calls[o.xid, "create"] for o in (confirmed, cancelled)))
 
     for result in (
-        await decide(confirmed, "confirm", "hold", "place", "pay"),
+        await decide(confirmed, "confirm", "hold", "pay"),
         await decide(cancelled, "cancel"),
     ):
         assert "The pivot pay had begun" in result.out, result.err
@@ -638,9 +638,13 @@ async def test_operator_decides_for_an_external_pivot_unless_it_is_running(shop:
     gate.open()
     shop.provider.failing.clear()
 
-    await shop.until_ending(confirmed, "paid", None)
-    await shop.until_ending(cancelled, "operator", None)
-    await shop.until_ending(running, *PAID)
+    for order, state, status in (
+        (confirmed, "confirmed", None),
+        (cancelled, "cancelled", None),
+        (running, "confirmed", "paid"),
+    ):
+        await shop.until_settled(order)
+        assert (await shop.state(order), shop.ending(order)) == (state, (None, status))
     assert (await cli.run("reconcile", server=shop.servers)).code == 0
 
 

@@ -47,7 +47,8 @@ class Actions {
   }
 
   Call.Accepted markPaid(Call<Order> call) {
-    jdbc.sql("UPDATE orders SET state = 'paid' WHERE xid = ?").param(call.xid()).update();
+    String sql = "UPDATE orders SET state = 'paid', payment = ? WHERE xid = ?";
+    jdbc.sql(sql).params(call.resultOf("pay", Page.class).id(), call.xid()).update();
     events.publish(PAID, call.xid(), new Paid(call.xid(), call.payload().item()));
     return call.ok();
   }

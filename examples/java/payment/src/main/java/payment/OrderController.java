@@ -47,7 +47,7 @@ class OrderController {
             .start(
                 HOLD.with(order).retryFor(retryFor),
                 PLACE.with(order).follows(HOLD).retryFor(retryFor),
-                PAY.with(order).follows(PLACE).retryFor(retryFor));
+                PAY.with(order).follows(PLACE).retryFor(retryFor).shareResult());
     if (outcome.decision() == Decision.CONFIRM) {
       return Map.of("paid", true);
     }
