@@ -14,8 +14,10 @@ from trypact_coordinator.settings import Settings
 from tests.support.cli import run
 from tests.support.servers.process import free_address
 from tests.support.servers.sql import execute
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
+PAY = trypact.SagaAction("shop.pay", request=int, result=str)
 
 
 class Shop:
@@ -29,8 +31,9 @@ class Shop:
     def url_of(self, name: str) -> str:
         return f"sqlite:///{self.folder / name}.db"
 
-    def try_(self, call: trypact.Call[int], effect: trypact.fence.Effect) -> None:
+    def try_(self, call: trypact.Call[int], effect: trypact.fence.Effect) -> object:
         self.keys.append(effect.branch)
+        return None
 
     def cancel(self, call: trypact.Call[int], effect: trypact.fence.Effect) -> None:
         raise AssertionError
@@ -88,3 +91,32 @@ async def test_replay_has_the_effect_keys_of_its_lost_intent(tmp_path: Path) -> 
 
     assert shop.keys == [first]
     assert first.endswith("/1/pay")
+
+
+class PendingShop(Shop):
+    def try_(self, call: trypact.Call[int], effect: trypact.fence.Effect) -> object:
+        return trypact.Pending(f"page of {effect.branch}")
+
+    def cancel(self, call: trypact.Call[int], effect: trypact.fence.Effect) -> None:
+        self.keys.append(call.try_result())
+
+
+async def test_cancel_of_a_pending_payment_waits_for_its_lost_intent(tmp_path: Path) -> None:
+    """An empty Cancel would neither close the page nor refund it."""
+    shop, pay = PendingShop(tmp_path), trypact.saga(PAY, 100)
+    async with shop.serving("journal"), trypact.Client(shop.address) as client:
+
+        async def is_stuck() -> bool:
+            listing = await run("tx", "list", "--stuck", "-o", "ids", server=shop.address)
+            return listing.out.split() == ["1"]
+
+        outcome = await client.execute("order", [pay], xid="1", wait_until="pending")
+        shop.lose_intents()
+        await client.cancel("1", "withdrawn")
+        await until(is_stuck)
+        repair = "--apply", "--action", "shop.pay", "--reason", "restored"
+        replay = await run("reconcile", "--since", "1h", *repair, server=shop.address)
+        assert replay.code == 0, replay.out
+        await until(lambda: shop.keys)
+
+    assert shop.keys == [outcome.provisional(PAY)]

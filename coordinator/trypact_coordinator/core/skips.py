@@ -82,7 +82,7 @@ def result_of_skip(tx: Transaction, branch: Branch, row: SkippedRow) -> SkipResu
         return SkipResult.NO_RECORD
     lacks_effect = status in (_F.MISSING, _F.REFUSED)
     if lacks_effect and operation is Operation.CANCEL:
-        return SkipResult.NOT_TRIED if branch.tried else SkipResult.NOTHING_TO_UNDO
+        return SkipResult.NOT_TRIED if tx.has_stored_try(branch) else SkipResult.NOTHING_TO_UNDO
     is_unwanted = _is_unwanted_delivery(tx, branch)
     if not row.closed:
         is_final = status is final_status(branch.spec.kind, tx.decision)

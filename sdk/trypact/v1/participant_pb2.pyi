@@ -195,8 +195,8 @@ class BranchCall(_message.Message):
     error. An effect that remains is outside of that transaction.
     """
     tried: _builtins.bool
-    """For Cancel: the Try has answered OK. A fence without its row writes nothing, and refuses with
-    the code NOT_TRIED.
+    """For Cancel: the Try has answered OK or PENDING. A fence without its row writes nothing, and
+    refuses with the code NOT_TRIED.
     """
     fence_id: _builtins.str
     """The id that the fence must have, or "?" if the coordinator knows none yet. A fence with another

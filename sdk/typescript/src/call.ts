@@ -160,7 +160,7 @@ export class CallRequest {
   readonly participant: string;
   readonly isForFence: boolean;
   readonly isSkip: boolean;
-  /** Whether this is a Cancel whose Try has answered OK. */
+  /** Whether this is a Cancel whose Try has answered OK or pending. */
   readonly wasTried: boolean;
   /** Whether this is the Try of a pivot, or of a step after it. */
   readonly hasNoCancel: boolean;

@@ -34,6 +34,7 @@ from trypact_coordinator.core.reconciliation import (
     is_half_done,
     lacks_result,
     needs_skip,
+    repeats_poll,
 )
 from trypact_coordinator.core.state_machine import last_operation
 from trypact_coordinator.core.step import lost_transaction, step_together
@@ -349,7 +350,9 @@ class Repairer:
     async def _send(self, step: Step, tx: Transaction, branch: Branch) -> Repaired:
         xid, branch_id, operation, audit, ignores_result = step
         own = replace(tx, branches=(branch,))
-        compares = operation in (Operation.TRY, Operation.DELIVER) and not ignores_result
+        is_poll = repeats_poll(tx, branch, operation)
+        has_result = operation in (Operation.TRY, Operation.DELIVER) and not is_poll
+        compares = has_result and not ignores_result
         match await self._fences.call(tx, branch, operation, branch.result if compares else None):
             case Ok(result) if compares and (how := result_difference(branch.result, result)):
                 # A participant with a fence of its own may not compare before its commit.
@@ -365,6 +368,9 @@ class Repairer:
                     await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
                 elif branch.stuck and operation is last_operation(branch.role, tx.decision):
                     await self._driver.request(xid, Inspected((), replayed=branch_id))
+                return Repaired(RepairOutcome.REPAIRED)
+            case Pending() if is_poll:
+                await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
                 return Repaired(RepairOutcome.REPAIRED)
             case Pending():
                 return Repaired(RepairOutcome.PENDING)
