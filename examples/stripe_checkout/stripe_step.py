@@ -18,16 +18,19 @@ STRIPE_URL, STRIPE_KEY = os.environ["STRIPE_URL"], os.environ["STRIPE_KEY"]
 WEBHOOK_SECRET = os.environ["STRIPE_WEBHOOK_SECRET"]
 SUCCESS_URL = "https://shop.example/thanks"
 DEBIT_S = 14 * 24 * 3600
-KEYS_MAX = 5
+KEYS_MAX = 3
 # After this many failed refunds of a payment, an operator must repay it in another way.
 REFUNDS_MAX = 2
 # The statuses of a PaymentIntent whose bank debit has failed.
 DEBIT_FAILED = ("requires_payment_method", "canceled")
 REFUND_FAILED = ("failed", "canceled")
+# The buyer's bank takes the money back, so another refund could repay it twice.
+DISPUTED = "charge_for_pending_refund_disputed"
 
 # Its payload is the id of the failed refund.
 REFUND_AGAIN = trypact.MessageAction(f"{PAY.participant}.refund_again", request=str)
 # Stripe allows 25 requests a second in a sandbox, and for most endpoints in live mode.
+# A creation sends up to three, and so does a Cancel.
 RATE = trypact.RateLimit("stripe", per_second=20, requests=3)
 
 connections = requests.Session()
@@ -124,6 +127,8 @@ def refund(effect: Effect, payment: stripe.PaymentIntent, xid: str) -> object:
     if sum(each.amount for each in valid) < payment.amount_received:
         if any(each.status == "canceled" for each in refunds):
             raise trypact.Refuse("refund_cancelled", f"{payment.id} of {xid}")
+        if any(getattr(each, "failure_reason", None) == DISPUTED for each in refunds):
+            raise trypact.Refuse("payment_disputed", f"{payment.id} of {xid}")
         if len(refunds) - len(valid) >= REFUNDS_MAX:
             raise trypact.Refuse("refunds_failed", f"{payment.id} of {xid}")
         # Without an amount, Stripe refunds only the remainder, so a duplicate needs no key.

@@ -172,6 +172,12 @@ def lost_fence_row(checkout: Checkout) -> None:
     checkout.sql("DELETE FROM trypact_fence WHERE branch_id = 'pay'")
 
 
+@ends(("cancelled", CENTS, True))
+def lost_fence_row_and_withdrawal(checkout: Checkout) -> None:
+    lost_fence_row(checkout)
+    checkout.withdraw()
+
+
 @ends(("paid", 0, False))
 def free_order(checkout: Checkout) -> None:
     checkout.pay(None)
@@ -206,11 +212,18 @@ def errors_at_the_creation(checkout: Checkout) -> None:
 def errors_for_all_keys(checkout: Checkout) -> None:
     checkout.stripe.errors[SESSIONS] = 100
     assert checkout.request_order().status_code != 200
+    assert len(checkout.stripe.exchanges) <= sys.modules["stripe_step"].RATE.requests
 
 
 @ends(PAID)
 def debit_arrives(checkout: Checkout) -> None:
     checkout.pay("processing")
+    checkout.end_debit("succeeded")
+
+
+@ends(PAID)
+def voucher_is_paid(checkout: Checkout) -> None:
+    checkout.pay("requires_action")
     checkout.end_debit("succeeded")
 
 
@@ -321,6 +334,14 @@ def staff_cancels_the_refund(checkout: Checkout) -> None:
 
 
 @ends(("cancelled", CENTS, True))
+def buyer_disputes_a_pending_refund(checkout: Checkout) -> None:
+    checkout.stripe.refund_status = "pending"
+    refunded(checkout)
+    checkout.refunds[0]["failure_reason"] = "charge_for_pending_refund_disputed"
+    checkout.end_refund("failed")
+
+
+@ends(("cancelled", CENTS, True))
 def refund_of_the_staff_fails(checkout: Checkout) -> None:
     refund_by_the_staff(checkout, CENTS)
     checkout.end_refund("failed")
@@ -331,6 +352,13 @@ def partial_refund_of_a_paid_order_fails(checkout: Checkout) -> None:
     checkout.pay()
     checkout.stripe.refund(checkout.session["payment_intent"], 200, xid=XID)
     checkout.end_refund("failed")
+
+
+@ends(PAID)
+def events_of_other_programs(checkout: Checkout) -> None:
+    checkout.pay()
+    for metadata in (None, {}, {"xid": "order-8-1"}, {"xid": "no xid!"}, {"xid": "x" * 500}):
+        checkout.notify("checkout.session.completed", checkout.session | {"metadata": metadata})
 
 
 # ---------------------------------------------------------------- the tests
@@ -411,7 +439,8 @@ def test_stripe_mock_accepts_each_request_of_the_example(
         mocked = send_to_stripe_mock(request)
         assert mocked.status_code == 200, (request, mocked.text)
         if response.status == 200:
-            assert response.body.keys() <= mocked.json().keys(), request
+            # Only a failed refund has a reason.
+            assert response.body.keys() - {"failure_reason"} <= mocked.json().keys(), request
 
     creation, _ = exchanges[0]
     misspelt = creation._replace(parameters=creation.parameters | {"succes_url": "x"})
