@@ -158,6 +158,35 @@ tea|998
 "status":"succeeded"
 "status":"captured"
 """
+STRIPE_COMMANDS = f"""
+export STRIPE_URL=http://127.0.0.1:8082 STRIPE_KEY=sk_test_1 STRIPE_WEBHOOK_SECRET=whsec_1
+export SHOP_URL=http://127.0.0.1:8081 XDG_CONFIG_HOME=$PWD
+trypact dev >coordinator.log 2>&1 &
+python {Path(__file__).with_name("stripe_stand_in.py")} 8082 >stripe.log 2>&1 &
+until curl -so /dev/null -X POST $STRIPE_URL && trypact tx list &>/dev/null; do
+  kill -0 $!; sleep 1
+done
+uvicorn stripe_app:app --port 8081 >shop.log 2>&1 &
+until trypact participant list 2>/dev/null | grep -qw shop; do kill -0 $!; sleep 1; done
+until curl -so /dev/null $SHOP_URL; do kill -0 $!; sleep 1; done
+for number in 1 2; do
+  curl -s -X PUT $SHOP_URL/orders/$number -H 'Buyer: 7' --json '{{"item": "tea"}}' |
+    grep -o 'cs_[0-9a-f]*' >session-$number
+done
+curl -so /dev/null -X POST $STRIPE_URL/test/pay/$(cat session-1)
+curl -s -X DELETE $SHOP_URL/orders/2 -H 'Buyer: 7'
+while trypact tx list --open -o ids | grep -q .; do sleep 1; done
+sqlite3 stripe_shop.db 'SELECT xid, item, state FROM orders ORDER BY xid'
+for number in 1 2; do
+  curl -s $STRIPE_URL/v1/checkout/sessions/$(cat session-$number) | grep -o '"status": "[a-z]*"'
+done
+"""
+STRIPE_OUTPUT = """
+order-7-1|tea|paid
+order-7-2|tea|cancelled
+"status": "complete"
+"status": "expired"
+"""
 
 
 @dataclass(frozen=True)
@@ -334,6 +363,11 @@ SERVICES = {
         blocks=_after_checkout_blocks,
         markers=("postgres",),
         databases=("after_checkout",),
+    ),
+    "stripe-checkout": Example(
+        folders=("stripe_checkout",),
+        blocks=lambda _: [Block("sh", STRIPE_COMMANDS), Block("text", STRIPE_OUTPUT)],
+        markers=("sqlite3",),
     ),
     "file": Example(
         folders=("file",),

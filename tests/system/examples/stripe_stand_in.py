@@ -6,6 +6,7 @@ stripe-mock keeps no state, so it cannot show what happens to a payment.
 import copy
 import json
 import secrets
+import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -112,6 +113,9 @@ class Stripe:
                     return _error(400, "")
                 session.update(status="expired", url=None)
                 return Response(200, session)
+            case "POST", ["pay", session_id]:  # For a buyer in another process.
+                self.complete(self._objects[session_id], "succeeded")
+                return Response(200, {})
             case "POST", ["refunds"]:
                 payment_id = parameters["payment_intent"]
                 if not (cents := self.kept(payment_id)):
@@ -144,7 +148,7 @@ class Stripe:
 
 
 @contextmanager
-def serving(stripe: Stripe) -> Iterator[str]:
+def serving(stripe: Stripe, port: int = 0) -> Iterator[str]:
     """Serve an account on loopback, and yield its URL."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -164,7 +168,12 @@ def serving(stripe: Stripe) -> Iterator[str]:
         def log_message(self, *_: object) -> None:
             pass
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+    with ThreadingHTTPServer(("127.0.0.1", port), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
+
+
+if __name__ == "__main__":
+    with serving(Stripe(), port=int(sys.argv[1])):
+        threading.Event().wait()

@@ -38,7 +38,7 @@ from tests.system.examples.terminal import CommandFailed, Terminal, program_case
 
 RELEASED_SERVICES = [name for name in SERVICES if SERVICES[name].is_among(RELEASED_FILES)]
 # These always import the installed SDK.
-IN_PYTHON = ("file", "fastapi", "python-payment")
+IN_PYTHON = ("after-checkout", "file", "fastapi", "python-payment", "stripe-checkout")
 
 
 @pytest.fixture
