@@ -90,13 +90,13 @@ def is_shareable(host: str, port: int) -> bool:
 
 
 def is_shared(listen: str) -> bool:
-    """Return whether other processes listen at an address, and permit a further one."""
+    """Return whether other processes listen at a loopback address, and permit a further one."""
     try:
         host, port = split_address(listen)
         bind_socket(host, port).close()
     except CannotListen as error:
         is_in_use = getattr(error.__cause__, "errno", None) == errno.EADDRINUSE
-        return is_in_use and is_shareable(host, port)
+        return is_in_use and is_loopback(listen, host) and is_shareable(host, port)
     return False
 
 

@@ -136,15 +136,18 @@ class SharedAddress:
         self._socket_lock = _FileLock(Path(f"{self._awaited_socket}.lock"))
         self._is_listening = False
 
-    async def start(self) -> None:
+    async def start(self, *, is_embedded: bool) -> None:
         """Listen, unless a server of this journal has the address to itself.
 
-        Raises CannotListen if the address belongs to another installation or program.
+        Raises CannotListen if the address belongs to another installation or program. Only an
+        embedded coordinator starts although no coordinator answers there.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _START_WAIT_S
         while not await self._join():
             if loop.time() > deadline:
+                if not is_embedded:
+                    raise self._taken("another process uses this address")
                 # An error would stop the web server, although its other workers may only be busy.
                 log.warning("the shared address does not answer; will retry", address=self._address)
                 return
