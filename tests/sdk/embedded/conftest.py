@@ -26,7 +26,9 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 @pytest.fixture
-def cluster(site: Site, postgres_url: str) -> Site:
+def cluster(site: Site, postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> Site:
     """An installation whose workers each have a coordinator."""
+    # A busy machine must not cost a lease.
+    monkeypatch.setenv("TRYPACT_LEASE", "30s")
     site.journal = postgres_url
     return site

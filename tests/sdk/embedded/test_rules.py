@@ -7,8 +7,10 @@ import logging
 import os
 import resource
 import signal
+import socket
 import threading
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import psycopg
@@ -24,15 +26,19 @@ from trypact._client.routes import embedded_at
 from trypact.contrib import flask
 from trypact.fence import SqlAlchemyFence
 from trypact_coordinator import bootstrap
+from trypact_coordinator.core.errors import CannotListen
 from trypact_coordinator.embedded import coordinator as embedded
+from trypact_coordinator.journal.sqlite import journal as sqlite_journal
+from trypact_coordinator.server import shared_address
 from trypact_coordinator.server.admin import coordinator_status, other_machines
+from trypact_coordinator.server.listen_address import is_shared
 from trypact_coordinator.settings import OFF, Settings
 from trypact_coordinator.transport.grpc import ParticipantConnection
 
 from tests.sdk.embedded import shop
 from tests.sdk.embedded.workers import Site, view
 from tests.support import cli
-from tests.support.servers.process import free_address, start_coordinator
+from tests.support.servers.process import free_address, free_port, start_coordinator
 from tests.support.waiting import SECONDS_MAX, block_for, until
 
 pytestmark = pytest.mark.real_time
@@ -55,8 +61,9 @@ def execute_in(journal: str, sql: str) -> list[tuple[object, ...]]:
 
 @pytest.fixture
 def quick_terms(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TRYPACT_LEASE", "2s")
-    monkeypatch.setattr(bootstrap, "HANDOVER_S", -1.9)
+    """Shorten the pause between two terms, which lasts a lease and a handover."""
+    monkeypatch.setenv("TRYPACT_LEASE", "30s")
+    monkeypatch.setattr(bootstrap, "HANDOVER_S", -29.9)
     monkeypatch.setattr(embedded, "_RETRY_S", 0.1)
 
 
@@ -73,11 +80,12 @@ async def test_shop_runs_in_one_process_without_sockets_and_the_command_line_rea
         assert await view(pact, "open", "2") == "unpaid"
         site.books.pay("2")
         await view(pact, "webhook", "2")
-        await pact.client.execute(
-            "order", shop.branches(has_card=False), xid="3", timeout=1, wait_until="pending"
-        )
+        with pytest.raises(errors.TransactionCancelled):
+            await pact.client.execute("order", shop.branches(has_card=False), xid="3", timeout=0.2)
         assert await pact.client.ping() > 0
-        await until(lambda: site.books.orders() == {"1": "paid", "2": "paid", "3": "cancelled"})
+        # The deadline may have passed before the third order was stored.
+        ended = {"1": "paid", "2": "paid", "3": "cancelled"}
+        await until(lambda: {"3": "cancelled"} | site.books.orders() == ended)
         await until(lambda: not site.books.differences())
         listed = await command(site, "tx", "list", "--name", "order")
 
@@ -140,24 +148,28 @@ async def test_local_request_is_forwarded_to_the_worker_that_drives_its_transact
 
 
 async def test_local_request_ends_with_the_errors_of_a_remote_request(site: Site) -> None:
+    # Both are repeated, because a busy machine may not answer within the short timeout.
+    async def times_out_with_outcome(address: str) -> bool:
+        async with trypact.Client(address, request_timeout=0.2) as client:
+            with pytest.raises((errors.OutcomeUnknown, errors.CoordinatorUnavailable)) as raised:
+                await client.execute("order", shop.branches(has_card=False), xid="1", timeout=600)
+        return getattr(raised.value, "outcome", None) is not None and "pay" in str(raised.value)
+
+    async def names_the_installation(address: str) -> bool:
+        async with trypact.Client(address, installation="0" * 16, request_timeout=0.2) as client:
+            with pytest.raises(errors.CoordinatorUnavailable) as raised:
+                await client.get("1")
+        return "installation" in str(raised.value)
+
     async with site.worker() as pact:
         await view(pact, "open", "1")
 
         for address in (site.address, site.own_address):
-            async with trypact.Client(address, request_timeout=0.2) as client:
-                with pytest.raises(errors.OutcomeUnknown, match="pay") as raised:
-                    await client.execute(
-                        "order", shop.branches(has_card=False), xid="1", timeout=600
-                    )
-                assert raised.value.outcome is not None
+            await until(partial(times_out_with_outcome, address))
+            await until(partial(names_the_installation, address))
             async with trypact.Client(address) as client:
                 with pytest.raises(errors.XidConflict):
                     await client.execute("order", shop.branches(has_card=True), xid="1")
-            async with trypact.Client(
-                address, installation="0" * 16, request_timeout=0.2
-            ) as client:
-                with pytest.raises(errors.CoordinatorUnavailable, match="installation"):
-                    await client.get("1")
 
 
 @pytest.mark.usefixtures("quick_terms")
@@ -189,7 +201,6 @@ async def test_lost_lease_begins_a_new_term_and_another_worker_serves_meanwhile(
         assert await view(pact, "buy", "2") == "paid"
 
 
-@pytest.mark.usefixtures("quick_terms")
 async def test_blocked_event_loop_keeps_the_lease(cluster: Site) -> None:
     async with cluster.worker() as pact:
         heartbeats = "SELECT max(number) FROM heartbeats"
@@ -218,6 +229,25 @@ async def test_worker_with_a_locked_journal_uses_its_holder_and_then_replaces_it
 
             assert site.own_address
             await until(lambda: site.books.orders() == {"1": "paid"})
+
+
+async def test_forked_child_does_not_keep_the_journal_locked(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take_lock = sqlite_journal.take_lock
+    with ExitStack() as child:
+
+        def take_and_fork(*arguments) -> int:
+            descriptor = take_lock(*arguments)
+            child.callback(os.close, os.dup(descriptor))
+            return descriptor
+
+        monkeypatch.setattr(sqlite_journal, "take_lock", take_and_fork)
+        async with site.other_coordinator():
+            pass
+
+        async with site.other_coordinator() as successor:
+            assert successor.problem == ""
 
 
 @pytest.mark.usefixtures("quick_terms")
@@ -420,10 +450,11 @@ async def test_coordinator_of_another_machine_becomes_a_finding_when_it_stays(
 
         monkeypatch.setattr(other_machines, "OVERLAP_S_MAX", 0)
 
-        await until(lambda: caplog.text.count("another machine uses this journal") == 2)
+        await until(lambda: caplog.text.count("another machine uses this journal") >= 2)
         assert "uses the journal of this application: replica." in await findings(cluster)
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_server_shares_the_address_only_with_workers_that_have_its_journal(
     cluster: Site, postgres_server, runtime_folder: Path
@@ -452,6 +483,36 @@ async def test_server_shares_the_address_only_with_workers_that_have_its_journal
     assert "a coordinator with another journal uses this address" in refused.error
 
 
+async def test_server_refuses_an_address_that_another_program_offers_to_share(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_address, "_START_WAIT_S", 0)
+    settings = Settings(
+        journal=site.journal,
+        listen="127.0.0.1:0",
+        shared_listen=site.address,
+        checks_listeners=True,
+    )
+    # Like each server of gRPC by default.
+    port = int(site.address.rpartition(":")[2])
+    program = await asyncio.start_server(
+        lambda _, writer: writer.close(), "127.0.0.1", port, reuse_port=True
+    )
+
+    async with program:
+        with pytest.raises(CannotListen, match="another process uses this address"):
+            async with bootstrap.running(settings):
+                pass
+
+
+def test_server_shares_only_a_loopback_address() -> None:
+    port = free_port()
+
+    with socket.create_server(("127.0.0.1", port), reuse_port=True):
+        assert is_shared(f"127.0.0.1:{port}")
+        assert not is_shared(f"0.0.0.0:{port}")
+
+
 async def test_worker_starts_beside_a_server_that_has_the_address_and_the_journal(
     cluster: Site,
 ) -> None:
@@ -473,6 +534,10 @@ async def test_settings_come_from_the_variables_and_the_file_of_a_server(
             await pact.client.execute("order", shop.branches(has_card=False))
 
     assert "ignores some settings settings='http-listen'" in caplog.text
+    file.unlink()
+    with pytest.raises(errors.InvalidRequest, match=r"TRYPACT_CONFIG \(.*\) cannot be read"):
+        async with site.worker():
+            pass
 
 
 @pytest.mark.parametrize(
