@@ -54,6 +54,22 @@ async def test_limit_prints_the_resulting_rates_and_is_audited(
     ]
 
 
+async def test_limit_accepts_a_name_as_the_other_commands_show_it(harness: Harness) -> None:
+    limit_erp = ("participant", "limit", "inventory/erp")
+
+    results = [
+        await trypact(harness, *limit_erp, "0"),
+        await trypact(harness, *limit_erp, "5", "--only", "crm"),
+        await limit(harness, "--reset", "--only", "inventory/erp"),
+    ]
+
+    assert [(each.code, each.out) for each in results] == [
+        (0, "inventory/erp is paused\n"),
+        (2, ""),
+        (0, "inventory/erp allows 8 requests a second\n"),
+    ]
+
+
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
