@@ -606,7 +606,10 @@ async def test_objects_of_different_classes_can_have_the_same_key(journal: Journ
 
 
 async def test_only_one_change_of_a_rate_schedule_succeeds(journal: Journal) -> None:
-    pause, first = RateOverride("bank", 0.0), RateSchedule("bank/api", T0, 0.001, T0 - 1)
+    pause, first = (
+        RateOverride("bank/api", 0.0, (("bank.pay", 2),)),
+        RateSchedule("bank/api", T0, 0.001, T0 - 1),
+    )
     await journal.objects.save(pause)
     assert await journal.objects.compare_and_set(None, first)
     rivals = [replace(first, free_at=T0 + n, per_second=7.3) for n in (1, 2)]

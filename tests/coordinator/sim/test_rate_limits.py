@@ -103,6 +103,21 @@ async def test_buyers_precede_the_backlog_of_another_coordinator(lab: Lab) -> No
     assert (lab.rejected, lab.turned_away) == (0, {})
 
 
+@in_lab(coordinators=3, declared=8, requests={"refund": 2})
+async def test_buyer_waits_less_than_two_seconds_beside_bursts_at_all_coordinators(
+    lab: Lab,
+) -> None:
+    buyers = asyncio.gather(*(lab.buyers(0.4, 30, at=at) for at in range(3)))
+    for count in (30, 2, 10):
+        await asyncio.gather(*(lab.backlog(count, at=at) for at in range(3)))
+        await asyncio.sleep(10)
+    await buyers
+
+    assert lab.served("order") > 20
+    assert lab.longest_wait("order") < 2
+    assert (lab.rejected, lab.turned_away) == (0, {})
+
+
 @in_lab(coordinators=2, declared=0.001)
 async def test_raised_rate_shortens_the_time_that_is_already_reserved(lab: Lab) -> None:
     await lab.backlog(3), await lab.backlog(3, at=1), await asyncio.sleep(2)
@@ -142,6 +157,32 @@ def test_pause_covers_queued_calls_and_outlasts_a_restart_and_a_deploy(coordinat
     run_lab(
         scenario, coordinators=coordinators, declared=0, allowed=1_000, participant_concurrency=2
     )
+
+
+@pytest.mark.parametrize("coordinators", [1, 2])
+def test_rate_of_a_limit_outlasts_a_release_that_does_not_declare_it(coordinators: int) -> None:
+    async def scenario(lab: Lab) -> None:
+        await lab.set_rate(0, "api"), await lab.backlog(20, at=coordinators - 1)
+        await lab.register("psp"), await asyncio.sleep(5)
+        await lab.restart(), await asyncio.sleep(30)
+        assert lab.calls == []
+        (status,) = lab.coordinator.pacing.statuses()
+        assert str(status).startswith("psp/api (no longer declared) is paused")
+
+        await lab.set_rate(2, "api"), await asyncio.sleep(5)
+        assert 3 <= lab.served() <= 6
+        await lab.set_rate(None, "api"), await asyncio.sleep(3)
+        assert lab.served() == 20
+        assert lab.coordinator.pacing.statuses() == []
+
+    run_lab(scenario, coordinators=coordinators, allowed=1_000, requests={"refund": 2})
+
+
+@in_lab()
+async def test_pause_of_a_limit_spares_an_action_that_moves_to_another_one(lab: Lab) -> None:
+    await lab.set_rate(0, "api"), await lab.backlog(3)
+    await lab.register("psp", refund=RateLimit("fallback", 5)), await asyncio.sleep(3)
+    assert lab.served() == 3
 
 
 @in_lab(allowed=1_000)

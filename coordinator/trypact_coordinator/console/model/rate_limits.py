@@ -86,7 +86,7 @@ class Switch:
 
     def _effect_of_resume(self) -> list[str]:
         effect = "The waiting calls are sent at their rates, and at once if they have no limit."
-        if self.name:
+        if self.status.HasField("declared_per_second"):
             effect = (
                 f"The declared rate of {self.status.declared_per_second:g} a second applies again."
             )
