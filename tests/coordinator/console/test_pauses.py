@@ -44,6 +44,17 @@ async def test_participant_without_a_limit_is_paused_and_resumed_with_an_audit_e
     assert re.search("ada.*it is over.*reset.*ada.*an outage.*paused", audit), audit
 
 
+async def test_double_click_shows_the_result_of_the_first_click(
+    harness: Harness, browser: Browser
+) -> None:
+    for address, expected in ((PAUSE, {"inventory": 0}), (RESUME, {})):
+        responses = [await browser.submit(address, reason="clicked") for _ in range(2)]
+
+        assert [each.status_code for each in responses] == [303, 303]
+        assert rates(harness) == expected
+    assert (await browser.open("/audit?command=limit")).count("clicked") == 2
+
+
 async def test_forms_name_the_rate_that_is_lost_and_the_pause_that_remains(
     harness: Harness, browser: Browser
 ) -> None:

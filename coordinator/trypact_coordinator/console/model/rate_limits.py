@@ -63,6 +63,11 @@ class Switch:
         options = f'{"--reset" if self.is_paused else "0"}{only} --reason "…"'
         return command_line("participant limit", self.participant.name, options=options)
 
+    def has_effect_of(self, command: str) -> bool:
+        """Return whether its state is already the one that a command would leave."""
+        is_reset = not self.status.HasField("override_per_second")
+        return (command == "pause" and self.is_paused) or (command == "resume" and is_reset)
+
     def request(self, actor: str, reason: str) -> admin_pb2.SetRateLimitRequest:
         """Return the request that runs the command."""
         return admin_pb2.SetRateLimitRequest(

@@ -14,15 +14,21 @@ from trypact_coordinator.console.site import Site
 
 async def show_pause(site: Site, request: Request) -> Response:
     """Show the effect of the command, and a field for the reason."""
-    return _form(site, request, await _find_switch(site, request))
+    switch = await _find_switch(site, request)
+    is_allowed = switch and switch.command == request.path_params["command"]
+    return _form(site, request, switch if is_allowed else None)
 
 
 async def run_pause(site: Site, request: Request) -> Response:
     """Run the command, and redirect to the participant."""
     form = await read_form(request)
     reason = form.get("reason", "").strip()
-    switch = await _find_switch(site, request)
-    if switch is None:
+    switch, command = await _find_switch(site, request), request.path_params["command"]
+    # The browser shows only the response to the second click of a double click.
+    if switch and switch.has_effect_of(command):
+        return _redirect(switch)
+    # An outdated form to resume would remove a rate that another operator has set since.
+    if switch is None or switch.command != command:
         return _form(site, request, None)
     if not site.form_token.accepts(request, form.get("token", "")):
         return _form(site, request, switch, reason, STALE_FORM, 403)
@@ -32,7 +38,10 @@ async def run_pause(site: Site, request: Request) -> Response:
         response = await site.api.call(switch.request(site.user, reason))
     except AdminApiError as error:
         return _form(site, request, switch, reason, str(error), 409)
-    query = "?unconfirmed=1" if response.is_unconfirmed else ""
+    return _redirect(switch, "?unconfirmed=1" if response.is_unconfirmed else "")
+
+
+def _redirect(switch: Switch, query: str = "") -> Response:
     return RedirectResponse(f"/participants{query}#{quote(switch.participant.name)}", 303)
 
 
@@ -49,12 +58,9 @@ def _form(
 
 
 async def _find_switch(site: Site, request: Request) -> Switch | None:
-    """Return the switch of the URL, if its state allows the command.
-
-    An outdated form to resume would otherwise remove a rate that another operator has set since.
-    """
+    """Return the switch of the URL; None if it is not registered."""
     query = request.query_params
-    wanted = (query.get("participant"), query.get("limit", ""), request.path_params["command"])
+    wanted = (query.get("participant"), query.get("limit", ""))
     registry = await site.api.call(registry_pb2.ListParticipantsRequest())
     found = (switch for each in registry.participants for switch in switches(each))
-    return next((x for x in found if (x.participant.name, x.name, x.command) == wanted), None)
+    return next((x for x in found if (x.participant.name, x.name) == wanted), None)
