@@ -5,7 +5,8 @@ import { test } from "node:test";
 import pg from "pg";
 import { z } from "zod";
 
-import { failureOf, hasStatus429 } from "../src/fence.js";
+import { RequestRefused } from "../src/errors.js";
+import { failureOf, isRateLimit } from "../src/fence.js";
 import { messageAction, Participant, type RateLimit, RateLimited } from "../src/index.js";
 import { standIn, start } from "../src/testing.js";
 import { variable } from "./bank.js";
@@ -64,9 +65,16 @@ test("error with the status 429 is a rate limit, and no failure of the handler",
   const forms = (status: number) =>
     [{ status }, { statusCode: status }].flatMap((each) => [each, { response: each }]).map(failure);
 
-  assert.ok(forms(429).every(hasStatus429));
+  assert.ok(forms(429).every(isRateLimit));
   assert.ok(forms(429).every((error) => failureOf(error).error === "participant_error"));
-  assert.ok(![...forms(400), failure({ response: null }), undefined].some(hasStatus429));
+  assert.ok(![...forms(400), failure({ response: null }), undefined].some(isRateLimit));
+});
+
+test("overload of the coordinator is temporary, but no rate limit of a provider", () => {
+  const error = new RequestRefused("x", 429, "OVERLOADED", "too many transactions");
+
+  assert.equal(isRateLimit(error), false);
+  assert.equal(failureOf(error).error, "participant_error");
 });
 
 test("delay of RateLimited is at least a second", () => {

@@ -84,6 +84,7 @@ class Site(AsyncExitStack):
         super().__init__()
         self.accounts = defaultdict[str, Account](lambda: Account(is_strict))
         self.coordinators: dict[int, ServerProcess] = {}
+        self.services: dict[str, ServerProcess] = {}
         self.clients: list[trypact.Client] = []
         self._database_url = database_url
         self._journal_url = journal_url
@@ -151,6 +152,6 @@ class Site(AsyncExitStack):
             "PROVIDER_URL": f"http://127.0.0.1:{self._provider_port}/{language}",
             "TRYPACT_URL": f"http://{self._http[0]}",
         }
-        process = ServerProcess(command, variables, ROOT)
+        process = self.services[language] = ServerProcess(command, variables, ROOT)
         self.callback(process.kill)
         process.wait_for("the service is ready")

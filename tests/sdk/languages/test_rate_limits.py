@@ -94,6 +94,7 @@ async def test_services_keep_to_their_declared_rate_and_report_a_429(
             assert await failures_of(site, f"{language}-early-0") == ["OVERLOADED"]
             assert await failures_of(site, f"{language}-charged") == ["OVERLOADED"]
             assert site.accounts[language].orders("read") == set(), "the pause holds"
+            site.services[language].wait_for("the status 429")
 
         resumed_at = time.monotonic()
         await site.limit_all("--reset", "--only", "psp")

@@ -73,3 +73,29 @@ async def test_advance_moves_a_rate_limit() -> None:
 
 def test_rate_limited_accepts_any_delay_that_a_provider_requests() -> None:
     assert [RateLimited(after).after for after in (-1, 0, 2.5, 86_400)] == [1, 1, 2.5, 3600]
+
+
+def test_rate_limited_accepts_the_header_as_a_client_returns_it() -> None:
+    headers = ("30", " 2.5", None, "", "nan", "Wed, 21 Oct 2026 07:28:00 GMT")
+
+    assert [RateLimited(each).after for each in headers] == [30, 2.5, 1, 1, 1, 1]
+
+
+async def test_error_with_the_status_429_is_logged_without_its_secrets(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    class RateLimitError(Exception):
+        http_status = 429
+
+    def charge(request: dict[str, str]) -> None:
+        raise RateLimitError(f"no quota for {request['password']}")
+
+    async with Environment([StandIn("psp.charge", charge)]) as env:
+        await env.execute("pay", [message("psp.charge", {"password": "correct-horse"})])
+        await env.advance(seconds=1)
+
+    record = next(each for each in caplog.records if each.name == "trypact.participant")
+    assert record.levelname == "WARNING"
+    assert "RateLimitError after the status 429" in record.message
+    assert "no quota for" in record.message
+    assert "correct-horse" not in record.message
