@@ -3,10 +3,11 @@
 import asyncio
 from functools import partial
 from itertools import pairwise
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
-from trypact_coordinator.core.errors import InvalidArgument, UnknownParticipant
+from trypact_coordinator.core.errors import InvalidArgument, JournalUnavailable, UnknownParticipant
 from trypact_coordinator.core.events import (
     DatabaseChosen,
     PauseCommand,
@@ -17,6 +18,7 @@ from trypact_coordinator.core.events import (
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import BranchSpec, Decision, EntryKind, Kind
 from trypact_coordinator.ports import RateLimit, RateSchedule
+from trypact_coordinator.runtime.dispatch.shared_rate import SharedRate
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.monitoring.alerts import Alerts
 
@@ -116,6 +118,37 @@ async def test_buyer_waits_less_than_two_seconds_beside_bursts_at_all_coordinato
     assert lab.served("order") > 20
     assert lab.longest_wait("order") < 2
     assert (lab.rejected, lab.turned_away) == (0, {})
+
+
+@pytest.mark.parametrize("coordinators", [1, 2])
+def test_buyers_do_not_starve_calls_with_several_requests(coordinators: int) -> None:
+    async def scenario(lab: Lab) -> None:
+        await lab.backlog(30), await lab.buyers(12, 1)
+        served = lab.served("refund")
+
+        await lab.buyers(12, 6)
+
+        assert lab.served("refund") - served >= 5
+        assert lab.rejected == 0
+
+    run_lab(scenario, coordinators=coordinators, declared=8, requests={"refund": 3})
+
+
+@pytest.mark.usefixtures("silent_log")
+@pytest.mark.parametrize("error", [JournalUnavailable("down"), ValueError("a bug")], ids=repr)
+def test_calls_continue_after_reservations_have_failed(
+    error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(lab: Lab) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(SharedRate, "_try_to_reserve", AsyncMock(side_effect=error))
+            await lab.backlog(5), await asyncio.sleep(2)
+        assert lab.served() == 0
+
+        await asyncio.sleep(2)
+        assert (lab.served(), lab.rejected) == (5, 0)
+
+    run_lab(scenario, coordinators=2)
 
 
 @in_lab(coordinators=2, declared=0.001)

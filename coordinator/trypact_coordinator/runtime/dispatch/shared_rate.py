@@ -18,8 +18,11 @@ from msgspec.structs import replace
 from trypact_coordinator.core.errors import JournalError
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.core.transaction import NEVER
+from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Clock, ObjectStore, RateSchedule
 from trypact_coordinator.runtime.dispatch.pacer import Pacer, Rank, duration_us
+
+log = Logger(__name__)
 
 # A call that is later than this would come too close to those of the next block.
 LATE_US = 100 * MILLISECOND
@@ -122,6 +125,10 @@ class SharedRate:
             while not await self._try_to_reserve():
                 pass
         except JournalError:
+            await asyncio.sleep(_RETRY_S)
+        except Exception:
+            # No call of this limit is sent until a reservation succeeds.
+            log.exception("the time for calls was not reserved", limit=self._pacer.name)
             await asyncio.sleep(_RETRY_S)
         self._reserving = None
         self._on_reserved()
