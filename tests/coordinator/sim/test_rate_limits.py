@@ -400,6 +400,31 @@ def test_cancel_passes_a_pause_only_if_its_try_was_never_sent(is_tried: bool) ->
     run_lab(scenario)
 
 
+@pytest.mark.parametrize("event", ["eviction", "restart", "restart after its Try"])
+def test_cancel_of_a_try_that_has_waited_in_the_journal(event: str) -> None:
+    async def scenario(lab: Lab) -> None:
+        await lab.set_rate(0)
+        for n in range(14):
+            await lab.begin(f"order-{n:02}", HOLD, PAY, timeout=240), await asyncio.sleep(0.1)
+        await asyncio.sleep(2)
+        (tx,) = lab.stored("order-13")
+        assert tx.branch("pay").is_unsent_try
+        calls = lambda: [c.operation.name for c in lab.calls if c.xid == tx.xid]  # noqa: E731
+        if is_tried := event == "restart after its Try":
+            # The restart loses the answer.
+            arrived = asyncio.Event()
+            lab.intercept = lambda call: arrived.set() if call.xid == tx.xid else None
+            await lab.set_rate(None), await arrived.wait(), await lab.set_rate(0)
+        if event != "eviction":
+            await lab.restart()
+        await lab.coordinator.initiators.rollback(tx.xid, "", (), WaitUntil.DECIDED)
+        await asyncio.sleep(10)
+
+        assert calls() == (["TRY", "TRY"] if is_tried else ["TRY", "CANCEL", "CANCEL"])
+
+    run_lab(scenario, **SMALL)
+
+
 @pytest.mark.parametrize("ending", ["deadline", "rollback", "restart", "resumption"])
 def test_pivot_is_marked_as_sent_only_when_its_call_can_leave(ending: str) -> None:
     async def scenario(lab: Lab) -> None:
