@@ -60,6 +60,7 @@ class Lab:
 
     Attributes:
         intercept: returns an answer for which the participant sends no request, or None.
+        rejection: the answer to a call whose request the provider has rejected.
         sent: the time and the call of each request that the provider has accepted.
         served_at: by xid, when the provider has first served it.
         turned_away: the rejected transactions, by name.
@@ -75,7 +76,7 @@ class Lab:
         **settings: Any,
     ) -> None:
         self._loop = loop
-        self._declared, self._allowed, self._requests = declared, allowed, requests
+        self._declared, self.allowed, self._requests = declared, allowed, requests
         self._size = coordinators
         self._settings = replace(SETTINGS, **settings)
         self._window: deque[int] = deque()
@@ -84,6 +85,7 @@ class Lab:
         self.store = store_type(lambda: ORIGIN_US + loop.now_us)
         self.processes: list[CrashableCoordinator] = []
         self.intercept: Callable[[Call], Answer | None] = lambda call: None
+        self.rejection: Answer = Retry(1_000, "429")
         self.paid: set[str] = set()
         self.calls: list[Call] = []
         self.sent: list[tuple[float, Call]] = []
@@ -154,7 +156,7 @@ class Lab:
         for _ in range(self._requests.get(verb, 1)):
             if not self._accepts():
                 self.rejected += 1
-                return Retry(1_000, "429")
+                return self.rejection
             self.sent.append((self.now, call))
             await asyncio.sleep(0.03)
         self.served_at.setdefault(call.xid, self.now)
@@ -166,7 +168,7 @@ class Lab:
         window, now_us = self._window, self._loop.now_us
         while window and window[0] <= now_us - SECOND:
             window.popleft()
-        if len(window) >= self._allowed:
+        if len(window) >= self.allowed:
             return False
         window.append(now_us)
         return True

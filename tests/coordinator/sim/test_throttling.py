@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from msgspec.structs import replace
-from trypact_coordinator.core.errors import Overloaded
 from trypact_coordinator.core.events import Answer, Ok, Pending, Retry
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Operation, Spec
@@ -16,6 +15,7 @@ from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.coordinator.sim.one_coordinator import NOTE, PAY, run
 from tests.coordinator.sim.open_load import SETTINGS, now
+from tests.coordinator.sim.providers import PAGE, Lab, run_lab
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
@@ -50,15 +50,11 @@ async def start(
     await coordinator.initiators.execute(spec, (branch,), WaitUntil.BEGUN)
 
 
-async def buy(coordinator: Coordinator, xid: str) -> float | None:
-    """Return how long a buyer has waited for a confirmation; None after a rejection."""
+async def buy(coordinator: Coordinator, xid: str) -> float:
+    """Return how long a buyer has waited for a confirmation."""
     began, branch = now(), replace(PAY, retry_for_ms=10_000)
-    try:
-        await coordinator.initiators.execute(
-            Spec(xid, "order", 60_000, b"f"), (branch,), WaitUntil.DECIDED
-        )
-    except Overloaded:
-        return None
+    spec = Spec(xid, "order", 60_000, b"f")
+    await coordinator.initiators.execute(spec, (branch,), WaitUntil.DECIDED)
     assert (await coordinator.initiators.get(xid)).decision is Decision.CONFIRM, xid
     return now() - began
 
@@ -74,7 +70,13 @@ BACKLOGS: dict[str, Start] = {
 
 
 @pytest.mark.parametrize(
-    ("backlog", "allowed"), [("messages", 10), ("messages", 2), ("polls", 10), ("cancels", 10)]
+    ("backlog", "allowed"),
+    [
+        ("messages", 2),
+        ("cancels", 10),
+        pytest.param("messages", 10, marks=pytest.mark.soak),
+        pytest.param("polls", 10, marks=pytest.mark.soak),
+    ],
 )
 def test_backlog_cancels_no_order_and_leaves_nothing_stuck(backlog: str, allowed: int) -> None:
     provider, chance = Provider(), random.Random(1)
@@ -90,8 +92,7 @@ def test_backlog_cancels_no_order_and_leaves_nothing_stuck(backlog: str, allowed
                 buyers.append(group.create_task(buy(coordinator, f"order-{number}")))
         await asyncio.sleep(30)
 
-        waits = [wait for each in buyers if (wait := each.result()) is not None]
-        assert len(waits) >= 0.9 * len(buyers)
+        waits = [each.result() for each in buyers]
         assert max(waits) < 7
         assert not any(coordinator.stats.stuck_branches.values())
         assert len(provider.done_at) == len(waits) + (0 if backlog == "polls" else 30 * allowed)
@@ -119,6 +120,77 @@ def test_rejections_for_one_customer_hardly_delay_others(answer: Retry, delay_ma
     run(scenario, rejects_one, SETTINGS)
 
     assert max(provider.done_at[xid] - at for xid, at in began.items()) < delay_max_s
+
+
+@pytest.mark.parametrize("rejected", ["tries", "polls", "cancels"])
+def test_rejections_for_some_customers_delay_no_other_buyer(rejected: str) -> None:
+    provider = Provider()
+
+    async def rejects_some(call: Call) -> Answer:
+        is_first = call.operation is Operation.TRY and call.attempt == 1
+        is_rejected = call.xid.startswith("unpaid") and (rejected == "tries" or not is_first)
+        return TOO_MANY if is_rejected else await provider(call)
+
+    async def scenario(coordinator: Coordinator) -> None:
+        for number in range(30):
+            await start(coordinator, f"unpaid-{number}", PAY, timeout_s=600)
+            if rejected == "cancels":
+                await coordinator.initiators.rollback(f"unpaid-{number}", "", (), WaitUntil.DECIDED)
+        for number in range(20):
+            await asyncio.sleep(0.7)
+            assert await buy(coordinator, f"order-{number}") < 0.1
+
+    run(scenario, rejects_some, SETTINGS)
+
+
+@pytest.mark.parametrize("restarts", [pytest.param(False, marks=pytest.mark.soak), True])
+def test_deadline_waits_for_last_polls_that_the_provider_rejects(restarts: bool) -> None:
+    async def scenario(lab: Lab) -> None:
+        lab.rejection = TOO_MANY
+        for number in range(60):
+            await lab.begin(f"paid-{number}", replace(PAGE, after=()), timeout=30)
+        await asyncio.sleep(15)
+        lab.allowed = 1
+        lab.paid.update(lab.began_at)
+        await asyncio.sleep(70)
+        if restarts:
+            await lab.restart(after_s=10)
+        await asyncio.sleep(90)
+
+        assert lab.decisions() == {Decision.CONFIRM: 60}
+
+    run_lab(scenario, declared=0, allowed=1_000)
+
+
+def test_last_polls_and_cancels_leave_gaps_if_the_declared_rate_is_too_high() -> None:
+    async def scenario(lab: Lab) -> None:
+        lab.rejection = TOO_MANY
+        await lab.set_rate(1_000, "api")
+        for number in range(150):
+            await lab.begin(f"unpaid-{number}", replace(PAGE, after=()), timeout=3)
+        await asyncio.sleep(1), await lab.set_rate(None, "api")
+        lab.allowed = 10
+
+        await lab.buyers(2, 20)
+
+        assert (lab.longest_wait("order") < 3, lab.turned_away) == (True, {})
+
+    run_lab(scenario, declared=20, allowed=10_000)
+
+
+def test_exhausted_quota_ends_the_patience_for_a_large_backlog() -> None:
+    async def scenario(lab: Lab) -> None:
+        lab.rejection = TOO_MANY
+        await lab.begin("unpaid", replace(PAGE, after=()), timeout=20), await asyncio.sleep(1)
+        lab.allowed = 0
+        await lab.backlog(100), await asyncio.sleep(290)
+        assert not any(tx.stuck for tx in lab.stored("refund"))
+        assert lab.decisions("unpaid") == {Decision.CANCEL: 1}
+
+        await asyncio.sleep(30)
+        assert all(tx.stuck for tx in lab.stored("refund"))
+
+    run_lab(scenario, declared=0)
 
 
 def test_exhausted_quota_makes_a_branch_stuck_after_64_rejections() -> None:
