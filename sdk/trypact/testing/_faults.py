@@ -120,7 +120,7 @@ class Script:
 
     def pending(self, times: int = 1) -> Self:
         """Respond with PENDING, so that the coordinator polls. The participant is not called."""
-        return self._add(Fault("PENDING", _always(Pending())), times)
+        return self._add(PENDING_FAULT, times)
 
     # ------------------------------------------------------------ all further calls
 
@@ -180,6 +180,7 @@ def _refuse(reason: str) -> Fault:
 
 # The answer that the coordinator receives after a crash of the participant.
 PARTICIPANT_CRASHED = Unknown("UNAVAILABLE: injected fault: participant crashed before its commit")
+PENDING_FAULT = Fault("PENDING", _always(Pending()))
 _FAIL = Fault(
     "participant unreachable",
     _always(Unknown("UNAVAILABLE: injected fault: participant unreachable")),

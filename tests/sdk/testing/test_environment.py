@@ -213,6 +213,18 @@ async def test_pending_try_is_polled_until_it_completes(
     assert env.elapsed > 10
 
 
+async def test_try_that_only_a_fault_has_left_pending_is_cancelled_without_its_row(
+    env: Environment, warehouse: Warehouse
+) -> None:
+    env.faults("warehouse.reserve", "try").pending(100)
+
+    with pytest.raises(trypact.TransactionCancelled):
+        await env.execute("order.submit", [RESERVE], xid="unpaid", timeout=30)
+
+    await assert_atomic(env, warehouse.conserved)
+    assert (await env.get("unpaid")).state is trypact.State.CANCELLED
+
+
 @pytest.mark.parametrize("moment", ["begin", "decision", "finish"])
 @pytest.mark.parametrize("side", ["before", "after"])
 async def test_transaction_is_atomic_after_a_crash_at_each_failpoint(
