@@ -102,6 +102,8 @@ async def test_commands_show_a_call_that_waits_for_a_pause(harness: Harness, fie
 
     assert "which is sent when its rate limit allows it" in explained
     assert "busy" not in explained
+    assert "End the pause when inventory may be called again" in explained
+    assert "trypact participant limit inventory --reset" in explained
     assert "was sent" not in explained
     for text in (explained, (await trypact(harness, "participant", "list")).out):
         assert "inventory/erp is paused, and has had a queue for" in text
