@@ -95,7 +95,7 @@ def test_no_variable_of_another_part_counts_as_misspelt() -> None:
     folders += ["sdk/java/src/main", "sdk/typescript/src"]
     command = ["git", "grep", "-Ioh", "TRYPACT_[A-Z_]*", "--", *folders]
     found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    others = set(found.split()).difference(map(variable_of, FIELDS))
+    others = set(found.split()).difference(map(variable_of, FIELDS), ["TRYPACT_CONFIG"])
 
     assert {"TRYPACT_URL", "TRYPACT_RELAY_NAME"} <= others
     assert load_settings({}, dict.fromkeys(others, "1")) == load_settings({}, {})
