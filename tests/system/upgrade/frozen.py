@@ -19,6 +19,8 @@ MIGRATIONS = (
 )
 FORMATS = "tests/system/upgrade/formats"
 ROUTINES = "sdk/trypact/fence/_routines"
+# The intended changes of the HTTP contract, each with the words of its upgrade step.
+CONTRACT_STEPS = {"shared_results > maxItems: was 8": "accept more than eight `shared_results`"}
 # The changelog has this instruction if users must install the routines again.
 INSTALL_ROUTINES = "Run `trypact fence sql`"
 
@@ -45,7 +47,10 @@ def grpc_contract(released: Path, current: Path) -> Iterator[str]:
 
 def http_contract(released: Path, current: Path) -> Iterator[str]:
     texts = ((tree / "proto/openapi.yaml").read_text() for tree in (released, current))
-    return incompatible_changes(*map(yaml.safe_load, texts))
+    for change in incompatible_changes(*map(yaml.safe_load, texts)):
+        steps = (step for keyword, step in CONTRACT_STEPS.items() if keyword in change)
+        if not any(step in (current / "CHANGELOG.md").read_text() for step in steps):
+            yield change
 
 
 def migrations(released: Path, current: Path) -> Iterator[str]:

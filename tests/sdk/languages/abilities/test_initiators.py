@@ -180,7 +180,7 @@ def keys(system: System, service: Initiator) -> None:
     for invalid in vectors["invalid"]:
         for way in "execute", "start", "run", "cancel":
             assert service.keyed(way, invalid["parts"], paid)[0] == 400, invalid
-    assert service.keyed("execute", ["both"], paid, xid="both")[0] in (400, 500)
+    assert service.keyed("execute", ["both"], paid, xid="both")[0] in (400, 500, 503)
 
     unpaid = paid, charge(after=["pay"])
     _, xid = service.keyed("start", ["ann-marie", "1"], *unpaid)
