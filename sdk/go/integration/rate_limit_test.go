@@ -71,7 +71,7 @@ func TestAdvanceMovesARateLimit(t *testing.T) {
 	}
 
 	var counts []int
-	for _, seconds := range []time.Duration{0, 120, 120, 240} {
+	for _, seconds := range []time.Duration{1, 120, 120, 240} {
 		env.Advance(seconds * time.Second)
 		counts = append(counts, len(reminders.Of(trypact.OperationDeliver)))
 	}

@@ -52,7 +52,7 @@ test("advance moves a rate limit", async (t) => {
   for (const number of [1, 2, 3]) await mail.client.execute("remind", [Remind.with(number)]);
 
   const counts = [];
-  for (const seconds of [0, 120, 120, 240]) {
+  for (const seconds of [1, 120, 120, 240]) {
     await env.advance(1000 * seconds);
     counts.push(reminders.of("deliver").length);
   }

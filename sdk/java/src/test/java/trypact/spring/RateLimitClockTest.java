@@ -74,7 +74,7 @@ class RateLimitClockTest {
       for (int number = 0; number < 3; number++) {
         context.getBean(Client.class).transaction("remind").execute(REMIND.with(number));
       }
-      for (int seconds : List.of(0, 120, 120, 240)) {
+      for (int seconds : List.of(1, 120, 120, 240)) {
         context.getBean(TrypactTest.class).advance(Duration.ofSeconds(seconds));
         counts.add(context.getBean(Mail.class).sent.get());
       }
