@@ -4,17 +4,20 @@
 * `combinations` (`make soak`): the case repeats a test with another server or driver, and the rule
   of combinations.py has not selected it.
 * `lint` (`make lint`): the test has the marker `reads_repository`, and needs no program.
-* `quick` (`make test`): slow.txt does not list the test's file, and the test needs no program of
-  `PROGRAMS`. It has none of the markers `SLOW`, unless it is also marked `smoke`. This is the
-  default, so a new test runs without further steps.
+* `quick` (`make test`): the test needs no program of `PROGRAMS`. It has none of the markers `SLOW`,
+  unless it is also marked `smoke`. This is the default, so a new test runs without further steps.
 * `extended` (added by `make test-all`): all other tests.
 
 A test gets its markers from its fixtures and parameters, or declares them itself. The tiers cannot
 become wrong, because a test fails if it starts a program without the marker, or a Python process
 in the quick tier.
+
+`make test` does not import a file whose `pytestmark` puts all its tests into other tiers, so such a
+file may import packages that `make test` does not install.
 """
 
 import os
+import re
 import sys
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
@@ -46,7 +49,7 @@ MARKERS = {
     "processes": "starts Python processes",
     "shares_processes": "uses processes that start once for each database; see combinations.py",
     "smoke": "runs in `make test` although it starts processes",
-    "long": "runs in one process, but takes too long for `make test`",
+    "long": "takes too long for `make test`, or imports a package that it does not install",
     "real_time": "depends on real time, so a very busy machine can make it fail",
     "linux": "needs Linux, for example /proc",
     "namespaces": "needs the right to create a mount namespace of Linux",
@@ -82,7 +85,10 @@ PARAMETERS_OF_MARKER = {
     "rocketmq": {"rocketmq"},
 }
 SLOW = {"processes", "long", "real_time"}
+_SERVERS_AND_TOOLS = {*PROGRAMS, "rocketmq"}
 _AND = " & "
+# The statement continues over the indented lines that follow it.
+_PYTESTMARK = re.compile(r"^pytestmark = .*(?:\n .*)*", re.MULTILINE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -105,10 +111,11 @@ def processes() -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Keep `make test` from importing the files of which it would run nothing."""
-    if config.getoption("markexpr") != "quick":
+    """Keep `make test` and `make lint` from importing the files of which they would run nothing."""
+    tier = config.getoption("markexpr")
+    if tier not in ("quick", "lint"):
         return None
-    return None if collection_path in _quick_paths(config) else True
+    return None if collection_path in _paths_of_tier(config, tier) else True
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -122,14 +129,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
         Case(
             item.nodeid,
             _selecting_values(item),
-            is_slow=bool(markers[item] & SLOW) or item.path in slow_files(config.rootpath),
+            is_slow=bool(markers[item] & SLOW),
             shares_processes="shares_processes" in markers[item],
         )
         for item in items
         if "soak" not in markers[item]
     )
     for item in items:
-        tier = _tier(markers[item], is_in_slow_file=item.path in slow_files(config.rootpath))
+        tier = _tier(markers[item])
         # `make test` keeps its crash on SQLite, even if the rule selects a server for that test.
         is_kept = tier == "quick" and "smoke" in markers[item]
         item.add_marker("combinations" if item.nodeid in combinations and not is_kept else tier)
@@ -172,8 +179,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print which tests did not run, and the commands that run them."""
     if terminalreporter.config.getoption("markexpr") == "quick":
         terminalreporter.line(
-            "Not run: the files in tests/slow.txt, and the tests that need a server, start "
-            "processes or are marked as slow. `make test-all` runs them."
+            "Not run: the tests that need a server, start processes or are marked `long`. "
+            "`make test-all` runs them."
         )
     reasons = [report.longrepr[2] for report in terminalreporter.stats.get("skipped", ())]
     # A test that needs two missing programs counts for both.
@@ -186,33 +193,32 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.line(f"To run them {install_command(missing)}")
 
 
-def _tier(markers: set[str], *, is_in_slow_file: bool) -> str:
+def _tier(markers: set[str]) -> str:
     if "soak" in markers:
         return "soak"
-    if markers & {*PROGRAMS, "rocketmq"}:
+    if markers & _SERVERS_AND_TOOLS:
         return "extended"
     if "reads_repository" in markers:
         return "lint"
     is_slow = markers & SLOW and "smoke" not in markers
-    return "extended" if is_slow or is_in_slow_file else "quick"
+    return "extended" if is_slow else "quick"
 
 
 @cache
-def slow_files(root: Path) -> set[Path]:
-    """Return the files that slow.txt lists. Raises UsageError if one of them does not exist."""
-    lines = (root / "tests/slow.txt").read_text().splitlines()
-    names = [line for line in lines if line and not line.startswith("#")]
-    if missing := [name for name in names if not (root / "tests" / name).is_file()]:
-        raise pytest.UsageError(f"tests/slow.txt lists files that do not exist: {missing}")
-    return {root / "tests" / name for name in names}
-
-
-@cache
-def _quick_paths(config: pytest.Config) -> set[Path]:
-    """Return the test files that slow.txt does not list, and the folders that contain them."""
+def _paths_of_tier(config: pytest.Config, tier: str) -> set[Path]:
+    """Return the test files that can have tests of the tier, and the folders that contain them."""
     tests = config.rootpath / "tests"
     files = {file for pattern in config.getini("python_files") for file in tests.rglob(pattern)}
-    return {path for file in files - slow_files(config.rootpath) for path in (file, *file.parents)}
+    selected = (file for file in files if _can_have_tier(file.read_text(), tier))
+    return {path for file in selected for path in (file, *file.parents)}
+
+
+def _can_have_tier(source: str, tier: str) -> bool:
+    """Judge by the markers in a file's text, because the import is what `make test` must avoid."""
+    if tier == "lint":
+        return "mark.reads_repository" in source
+    markers = set(re.findall(r"mark\.(\w+)", "".join(_PYTESTMARK.findall(source))))
+    return _tier(markers) == "quick" or "mark.smoke" in source
 
 
 def _markers(item: pytest.Item) -> set[str]:

@@ -23,6 +23,8 @@ from trypact.errors import PayloadError
 from trypact.payload import decode, encode
 from trypact.v1 import transaction_pb2
 
+pytestmark = pytest.mark.long
+
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
 decimals = st.decimals(allow_nan=False, allow_infinity=False)
 moments = st.datetimes(timezones=st.just(UTC))

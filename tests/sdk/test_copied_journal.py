@@ -10,6 +10,8 @@ from trypact_coordinator.core.errors import JournalMoved
 from tests.support.cli import run
 from tests.support.world import World
 
+pytestmark = pytest.mark.postgres
+
 
 async def test_transaction_continues_on_copied_journal(tmp_path: Path, postgres_url: str) -> None:
     world = World(tmp_path)

@@ -30,6 +30,8 @@ from tests.support.servers.proxy import Proxy
 from tests.support.waiting import SECONDS_MAX, until
 from tests.support.world import Bank
 
+pytestmark = pytest.mark.long
+
 CARD = "card-in-payload"
 TIMEOUT_MS = int(SECONDS_MAX * 1_000)
 

@@ -30,6 +30,8 @@ from tests.support.servers.process import free_address, start_coordinator
 from tests.support.servers.sql import execute
 from tests.support.waiting import SECONDS_MAX, until, until_settled
 
+pytestmark = pytest.mark.processes
+
 PAGE = (ROOT / "docs/how-to/back-up-and-restore.md").read_text()
 SETTINGS = {
     "TRYPACT_HEARTBEAT_INTERVAL": "200ms",

@@ -28,6 +28,8 @@ from tests.support.servers.process import free_address, free_port
 from tests.support.waiting import SECONDS_MAX
 from tests.support.world import Bank
 
+pytestmark = pytest.mark.long
+
 HOSTS = ("localhost", "127.0.0.1")
 
 

@@ -14,6 +14,8 @@ from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 from tests.support.shop.methods import SHOP, all_methods
 
+pytestmark = pytest.mark.long
+
 CONTRACTS = {path.stem for path in (SHOP / "contracts").glob("*.py")}
 # The code that adds the action of an order type as a branch, and the steps that it uses.
 STEPS = {

@@ -11,6 +11,8 @@ from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 PASSWORD = "long enough"
 
 

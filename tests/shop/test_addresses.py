@@ -15,6 +15,8 @@ from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 ADA = {"name": "Ada Chen", "mobile": "138 0000 0001", "address": "Harbour Road 12"}
 OFFICE = ADA | {"address": "Kiln Street 3"}
 

@@ -9,6 +9,8 @@ from trypact_shop.v1 import balance_pb2, order_pb2, payment_pb2, warehouse_pb2
 from tests.support.shop.buyer import TIMEOUT, Buyer, Payer
 from tests.support.shop.deployments import restarted
 
+pytestmark = pytest.mark.processes
+
 PAID = order_pb2.ORDER_STATUS_PAID
 CANCELLED = order_pb2.ORDER_STATUS_CANCELLED
 

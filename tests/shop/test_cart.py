@@ -12,6 +12,8 @@ from trypact_shop.participants.checkout.cart import (
 )
 from trypact_shop.v1.checkout_pb2 import CartItem
 
+pytestmark = pytest.mark.long
+
 
 def test_cart_entries_keep_quantity_and_selection() -> None:
     items = [

@@ -16,6 +16,8 @@ from trypact_shop.v1 import checkout_pb2, inventory_pb2, order_pb2
 from tests.shop.checkout import preview, set_item, submit
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
+pytestmark = pytest.mark.processes
+
 CREATED = order_pb2.ORDER_STATUS_CREATED
 
 

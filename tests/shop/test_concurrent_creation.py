@@ -21,9 +21,10 @@ from tests.support.shop.participant_harness import ParticipantHarness
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 
 # SQLite runs one writing transaction at a time.
-pytestmark = pytest.mark.parametrize(
-    "harness_of", ["postgresql", "mariadb", "mysql"], indirect=True
-)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.parametrize("harness_of", ["postgresql", "mariadb", "mysql"], indirect=True),
+]
 
 
 async def overlap(engine: Engine, *requests: Awaitable[Any]) -> list[str]:

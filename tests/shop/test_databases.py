@@ -18,6 +18,8 @@ from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 from tests.support.shop.portability import check_portability
 
+pytestmark = pytest.mark.long
+
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 
 

@@ -10,7 +10,7 @@ from trypact_shop.v1 import inventory_pb2
 from tests.shop.storefront_user import StorefrontUser
 from tests.support.shop.buyer import TIMEOUT
 
-pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
 
 
 @pytest.fixture

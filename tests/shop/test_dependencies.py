@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.processes
+
 # Libraries of the dependency group `dev` that `trypact-shop` does not depend on.
 MISSING = ("aio_pika", "aiormq", "aiosqlite", "asyncpg", "django", "nats", "opentelemetry")
 CODE = f"""

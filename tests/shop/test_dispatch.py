@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+import pytest
 from sqlalchemy import event
 from trypact import Kind
 from trypact._call import Ok
@@ -13,6 +14,8 @@ from trypact_shop.runtime.persistence.database import reading
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
+
+pytestmark = pytest.mark.long
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 PARCELS = {

@@ -50,6 +50,8 @@ from tests.support.shop.deployments import restarted
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 TIMEOUT_S = 60
 # The life of the order that `sell` changes, with the amount of each event.

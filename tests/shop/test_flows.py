@@ -13,6 +13,8 @@ from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def participants(harness_of: Callable[[Fixture], ParticipantHarness]) -> list[Participant]:

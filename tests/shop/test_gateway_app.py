@@ -13,6 +13,8 @@ from trypact_shop.sandbox.wechat import WeChatPay
 
 from tests.support.shop.payment_sandbox import PaymentSandbox
 
+pytestmark = pytest.mark.long
+
 
 class Merchant(PaymentSandbox):
     """Records the callbacks and rejects the first ones."""

@@ -12,6 +12,8 @@ from trypact_shop.participants.payment.accounts import open_gateways
 from trypact_shop.runtime.process.endpoints import KEYS_VARIABLE
 from trypact_shop.runtime.web.gateway_keys import load_key, load_public_key, load_secret
 
+pytestmark = pytest.mark.long
+
 PEM = serialization.Encoding.PEM
 
 

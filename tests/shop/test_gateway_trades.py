@@ -8,6 +8,8 @@ from trypact_shop.contracts.errors import Conflict, Invalid, NotFound
 from trypact_shop.sandbox.trade_store import open_trades
 from trypact_shop.sandbox.trades import RefundResult, Status, Trade, Trades
 
+pytestmark = pytest.mark.long
+
 NOW = 1_800_000_000.0
 MINUTE = 60.0
 

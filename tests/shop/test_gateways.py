@@ -18,6 +18,8 @@ from trypact_shop.participants.payment.gateways import (
 
 from tests.support.shop.payment_sandbox import PaymentSandbox
 
+pytestmark = pytest.mark.long
+
 NUMBER = "17_1"
 CENTS = 11_200
 

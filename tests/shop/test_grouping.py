@@ -9,6 +9,8 @@ from trypact_shop.runtime.persistence.grouping import Grouped
 
 from tests.support.stopped_clock import StoppedClock
 
+pytestmark = pytest.mark.long
+
 
 class Doubler:
     """Doubles numbers and records the groups. Waits in the first call until `release` is set."""

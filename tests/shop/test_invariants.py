@@ -15,6 +15,8 @@ from trypact_shop.v1 import order_pb2, payment_pb2
 
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.processes
+
 
 @dataclass
 class Sold:

@@ -5,6 +5,8 @@ from trypact_shop.flows.refund_order import RefundOrder
 from trypact_shop.participants.order.api.refunds import refund
 from trypact_shop.v1 import order_pb2
 
+pytestmark = pytest.mark.long
+
 SHIPPED = order_pb2.ORDER_STATUS_SHIPPED
 
 

@@ -23,6 +23,8 @@ from tests.support.servers.kafka import KafkaServer
 from tests.support.servers.mysql import MySqlServer
 from tests.support.shop.buyer import TIMEOUT, Buyer
 
+pytestmark = pytest.mark.soak
+
 WAIT_S_MAX = 60
 
 

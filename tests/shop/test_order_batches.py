@@ -15,6 +15,8 @@ from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 Requests = dict[str, Any]
 

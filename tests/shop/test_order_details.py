@@ -17,6 +17,8 @@ from tests.support.shop.buyer import TIMEOUT, Buyer
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 SHOP_ORDER = 1007
 SELLER = Caller(Role.SELLER, frozenset({11}))
 NOTES = order_pb2.SellerNotes(comment="Call first", tags=["gift", "fragile"], external_id="ERP-9")

@@ -27,6 +27,8 @@ from tests.support.shop import harnesses
 from tests.support.shop.harnesses import FixedPrices, Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 BUYER = 1
 PARTICIPANTS = (
     harnesses.ORDER,

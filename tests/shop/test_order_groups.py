@@ -35,6 +35,8 @@ from tests.support.shop.harnesses import Fixture
 from tests.support.shop.keys import credentials
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 DAY = date(2026, 12, 18)
 PRICED = PricedOrder([Item(11, 1, "tea", 1, 900, 800)], [])
 

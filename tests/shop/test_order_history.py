@@ -9,7 +9,7 @@ from trypact_shop.v1 import inventory_pb2, order_pb2, return_pb2
 from tests.shop.storefront_user import StorefrontUser
 from tests.support.shop.buyer import TIMEOUT, Buyer
 
-pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
 
 
 def actors_of(cluster: ShopCluster, order_id: int) -> list[tuple[str, str]]:

@@ -21,7 +21,7 @@ from tests.support.servers.redis import RedisServer
 from tests.support.shop.buyer import TIMEOUT, Buyer, Payer
 from tests.support.shop.deployments import on_all_databases, restarted
 
-pytestmark = on_all_databases
+pytestmark = [pytest.mark.processes, on_all_databases]
 
 
 class Events:

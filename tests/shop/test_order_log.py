@@ -3,11 +3,14 @@
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
+import pytest
 from trypact_shop.participants.order.jobs.periodic import delete_logs
 
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
+
+pytestmark = pytest.mark.long
 
 
 def test_order_log_keeps_only_new_rows(harness_of: Callable[[Fixture], ParticipantHarness]) -> None:

@@ -27,6 +27,8 @@ from tests.support.shop.buyer import TIMEOUT
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 # Takes argv[3] numbers with 16 threads.
 _PROCESS = """
 import json, sys

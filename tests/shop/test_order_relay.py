@@ -8,6 +8,8 @@ from trypact_shop.participants.order.api.changes import Changed, OrderChanges
 from trypact_shop.participants.order.jobs.relay import FlowPublisher
 from trypact_shop.v1 import order_pb2
 
+pytestmark = pytest.mark.long
+
 CREATED = order_pb2.ORDER_STATUS_CREATED
 SHIPPED = order_pb2.ORDER_STATUS_SHIPPED
 RECEIVED = order_pb2.ORDER_STATUS_RECEIVED

@@ -36,6 +36,8 @@ from tests.support.shop.buyer import TIMEOUT, Buyer
 from tests.support.shop.harnesses import FixedPrices
 from tests.support.shop.keys import credentials
 
+pytestmark = pytest.mark.long
+
 # No process listens there.
 NOWHERE = "127.0.0.1:1"
 

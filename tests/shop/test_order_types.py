@@ -31,6 +31,8 @@ from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 CREATED, CANCELLED = order_pb2.ORDER_STATUS_CREATED, order_pb2.ORDER_STATUS_CANCELLED
 RECEIVED, CLOSED = order_pb2.ORDER_STATUS_RECEIVED, order_pb2.ORDER_STATUS_CLOSED
 COMPLETED, SHIPPED = order_pb2.ORDER_STATUS_COMPLETED, order_pb2.ORDER_STATUS_SHIPPED

@@ -12,6 +12,8 @@ from trypact_shop.v1 import balance_pb2, coupon_pb2, inventory_pb2, order_pb2
 from tests.support.marks import soak_except
 from tests.support.shop.buyer import TIMEOUT, Buyer
 
+pytestmark = pytest.mark.processes
+
 ONE_SHOT = order_pb2.SUBMIT_FORM_ONE_SHOT
 INTERACTIVE = order_pb2.SUBMIT_FORM_INTERACTIVE
 

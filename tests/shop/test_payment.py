@@ -16,7 +16,7 @@ from trypact_shop.v1 import member_pb2, order_pb2, payment_pb2
 from tests.support.shop.buyer import TIMEOUT, Payer
 from tests.support.shop.deployments import on_all_databases
 
-pytestmark = on_all_databases
+pytestmark = [pytest.mark.processes, on_all_databases]
 
 CREATED = order_pb2.ORDER_STATUS_CREATED
 PAID = order_pb2.ORDER_STATUS_PAID

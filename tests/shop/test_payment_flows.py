@@ -33,6 +33,8 @@ from tests.support.shop.participant_harness import ParticipantHarness
 from tests.support.shop.payment_sandbox import NOTIFY_URL
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 async def shop(

@@ -12,6 +12,8 @@ from trypact_shop.v1 import payment_pb2
 
 from tests.support.shop.buyer import TIMEOUT, Payer
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture
 def payer(cluster: ShopCluster) -> Payer:

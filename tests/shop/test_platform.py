@@ -13,6 +13,8 @@ from trypact_shop.v1 import payment_pb2
 from tests.shop.storefront_user import StorefrontUser
 from tests.support.shop.buyer import TIMEOUT, Payer
 
+pytestmark = pytest.mark.processes
+
 
 def settle(cluster: ShopCluster, shop_order_id: int) -> None:
     """Record the settlement of an order for 10.00, of which the platform gets 0.50."""

@@ -19,6 +19,8 @@ from trypact_shop.contracts.prices import (
     split,
 )
 
+pytestmark = pytest.mark.long
+
 EXAMPLES = json.loads(Path(__file__).with_name("prices.json").read_text())
 
 

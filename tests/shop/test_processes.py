@@ -20,6 +20,8 @@ from tests.support.shop.keys import credentials
 from tests.support.shop.participant_harness import ParticipantHarness
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 Run = Callable[..., tuple[int, str]]
 
 

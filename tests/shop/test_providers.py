@@ -19,6 +19,8 @@ from trypact_shop.sandbox import providers
 
 from tests.support.shop.payment_sandbox import PaymentSandbox
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def http() -> httpx.AsyncClient:

@@ -11,6 +11,8 @@ from tests.shop.delivery import deliver
 from tests.shop.storefront_user import StorefrontUser
 from tests.support.shop.buyer import TIMEOUT, Buyer
 
+pytestmark = pytest.mark.processes
+
 
 def rate(cluster: ShopCluster, order_id: int, stars: int, text: str = "") -> str:
     """Rate an item; return why this is rejected, or an empty text."""

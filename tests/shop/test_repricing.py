@@ -24,6 +24,8 @@ from tests.support.shop.buyer import TIMEOUT, Payer
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 # The shop's order of `harnesses.an_order`.
 SHOP_ORDER = 1007
 PRICED = PricedOrder([Item(11, 1, "tea", 2, 900, 800)], [Coupon(11, 0, 500)])

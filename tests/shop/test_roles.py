@@ -23,7 +23,7 @@ from tests.shop.storefront_user import PASSWORD, StorefrontUser, register_seller
 from tests.support.shop.buyer import TIMEOUT, Buyer
 from tests.support.shop.methods import all_methods
 
-pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
 
 # The tests sell goods of shop 11.
 SELLER = Caller(Role.SELLER, frozenset({12}))

@@ -14,6 +14,8 @@ from trypact_shop.runtime.process.endpoints import ENDPOINTS
 from tests.support.routines import run_client
 from tests.support.shop.deployments import create_database
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("server", ["postgresql", "mariadb", "mysql"])
 def test_schema_creates_all_tables_of_each_service(

@@ -4,6 +4,8 @@ import pytest
 from trypact_shop.participants.order.api.refunds import settlement
 from trypact_shop.v1 import order_pb2
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(("cost_cents", "refunded_cents"), [(0, 0), (1, 1), (16_000, 14_400)])
 def test_seller_is_paid_for_the_kept_piece_with_any_platform_coupon(

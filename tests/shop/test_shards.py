@@ -11,6 +11,8 @@ from tests.support.shop import harnesses
 from tests.support.shop.deployments import create_database
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 # The names of a table's shards in a query.
 SHARDS = {"postgresql": "{table}_{shard}", "mysql": "{table} PARTITION (p{shard})"}
 

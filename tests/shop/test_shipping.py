@@ -18,6 +18,8 @@ from tests.support.shop.buyer import TIMEOUT, Buyer
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 PAID = order_pb2.ORDER_STATUS_PAID
 SHIPPED = order_pb2.ORDER_STATUS_SHIPPED
 RECEIVED = order_pb2.ORDER_STATUS_RECEIVED

@@ -5,6 +5,8 @@ from trypact_shop.contracts.order import Item, ShippingFee
 from trypact_shop.participants.order.api.price_lookup import shipping_fees
 from trypact_shop.v1.inventory_pb2 import Shop
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("free_from_cents", "quantity", "has_fee"),

@@ -43,7 +43,7 @@ Run = Callable[..., tuple[int, str, str]]
 Call = Callable[..., Any]
 
 
-pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
 
 
 @pytest.fixture

@@ -6,6 +6,8 @@ import pytest
 from trypact_shop.cli import processes
 from trypact_shop.runtime.process.endpoints import CONSOLE_VARIABLE, COORDINATOR
 
+pytestmark = pytest.mark.long
+
 
 def test_shop_up_links_to_the_console_while_trypact_dev_runs(
     monkeypatch: pytest.MonkeyPatch,

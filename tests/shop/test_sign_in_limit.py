@@ -1,6 +1,9 @@
 """The limit of failed sign-ins."""
 
+import pytest
 from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, PERIOD_S, SignInLimit
+
+pytestmark = pytest.mark.long
 
 
 def test_sign_in_limit_counts_only_failed_attempts_of_the_last_minute() -> None:

@@ -5,6 +5,8 @@ from trypact_shop.storefront import sign_ins as module
 from trypact_shop.storefront.limits import SIGN_IN_LIFETIME_S, SIGN_INS_OF_USER_MAX
 from trypact_shop.storefront.sign_ins import SignIns, User
 
+pytestmark = pytest.mark.long
+
 
 def test_sign_in_ends_after_its_lifetime() -> None:
     times = iter([0, SIGN_IN_LIFETIME_S - 1, SIGN_IN_LIFETIME_S])

@@ -7,6 +7,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from trypact_shop.contracts import alipay_signing as signing
 
+pytestmark = pytest.mark.long
+
 PUBLIC_KEY = (
     "MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEA3SWnxTjgbay/F0NSIaufOT2x4of8IwwShWEgVHD4ap7m"
     "Xuhs/LZ74zlYROfPfz96Sr4gw+TACJxPC/Si5Anm1vDvhthRU+TkNoiyn42qJnXijOMWMhaKjAJYWy+MF2UXwmWH"

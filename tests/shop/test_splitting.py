@@ -1,8 +1,11 @@
 """Orders are split by shop, warehouse, packing and carrier."""
 
+import pytest
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.participants.dispatch.splitting import split
 from trypact_shop.v1 import inventory_pb2, order_pb2
+
+pytestmark = pytest.mark.long
 
 SHOP_ORDERS = [
     order_pb2.ShopOrderId(order_id=7, shop_id=11, shop_order_id=1007),

@@ -13,7 +13,7 @@ from tests.shop.browser import NARROW, Open, check, expect_status, open_order, o
 from tests.shop.storefront_user import StorefrontUser
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
-pytestmark = pytest.mark.parametrize("cluster", ["browser"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["browser"], indirect=True)]
 
 
 def open_as(open_shop: Open, user: StorefrontUser, path: str, **options: object) -> Page:

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
+import pytest
 from sqlalchemy import insert
 from trypact import tcc
 from trypact._clock import now_us
@@ -14,6 +15,8 @@ from trypact_shop.participants.order.storage.tables import order_submission
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
+
+pytestmark = pytest.mark.long
 
 
 async def test_stock_check_releases_only_the_stock_of_cancelled_orders(

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+import pytest
 from sqlalchemy import update
 from trypact_shop.participants.inventory.tables import stock
 from trypact_shop.participants.warehouse.tables import local_stock
@@ -9,6 +10,8 @@ from trypact_shop.participants.warehouse.tables import local_stock
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
+
+pytestmark = pytest.mark.long
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 MANY = 2**31

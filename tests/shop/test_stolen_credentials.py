@@ -41,7 +41,7 @@ from trypact_shop.v1 import (
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
 from tests.support.shop.methods import all_methods
 
-pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
 
 VIEWERS = ("operator", "console", "prometheus")
 TOPICS = ("order.created", "order.paid", "order.cancelled", "order.refunded")

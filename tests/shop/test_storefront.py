@@ -23,7 +23,7 @@ from trypact_shop.v1.checkout_pb2 import CartItem
 from tests.shop.storefront_user import PASSWORD, StorefrontUser, register_seller
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
 
-pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
 
 
 @pytest.fixture

@@ -25,6 +25,8 @@ from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, payment_pb2, paym
 
 from tests.shop.storefront_user import StorefrontUser
 
+pytestmark = pytest.mark.long
+
 PANEL = "/platform/services"
 SKU_ID = 1002
 TIMEOUT = 120.0

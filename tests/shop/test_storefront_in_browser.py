@@ -35,7 +35,7 @@ from tests.shop.storefront_user import (
 from tests.support.marks import soak_except
 from tests.support.shop.buyer import TIMEOUT, Buyer
 
-pytestmark = pytest.mark.parametrize("cluster", ["browser"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["browser"], indirect=True)]
 
 
 def return_piece(page: Page, office: Page, platform: str) -> None:

@@ -11,7 +11,7 @@ from tests.shop.storefront_user import PASSWORD, StorefrontUser
 from tests.support.marks import soak_except
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
-pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
 
 # An address, the name of a variable, or a status of gRPC.
 _INTERNALS = re.compile(r"\d+\.\d+\.\d+\.\d+\S*|localhost|TRYPACT_\w+|UNAVAILABLE")

@@ -26,7 +26,7 @@ from tests.shop.storefront_user import (
 from tests.support.hostile_requests import ALL, find_faults, paths_of
 from tests.support.shop.buyer import RECIPIENT, Buyer
 
-pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ from trypact_shop.v1 import member_pb2, member_pb2_grpc
 
 from tests.support.shop.keys import credentials
 
+pytestmark = pytest.mark.long
+
 
 async def test_storefront_call_has_the_default_timeout_or_its_own(
     monkeypatch: pytest.MonkeyPatch,

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 import httpx
+import pytest
 from sqlalchemy import select
 from trypact import notice
 from trypact.testing import Environment
@@ -17,6 +18,8 @@ from trypact_shop.v1 import order_pb2
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 from tests.support.shop.deployments import on_all_databases
 from tests.support.shop.participant_harness import ParticipantHarness
+
+pytestmark = pytest.mark.long
 
 
 @on_all_databases

@@ -32,6 +32,8 @@ from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 from tests.support.shop.payment_sandbox import PaymentSandbox
 
+pytestmark = pytest.mark.long
+
 LINES = [{"sku_id": 1, "quantity": 2}, {"sku_id": 2, "quantity": 1}]
 PARCEL = {
     "order_id": 9,

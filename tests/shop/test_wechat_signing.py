@@ -8,6 +8,8 @@ from trypact_shop.contracts import wechat_signing
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.contracts.wechat_signing import MAX_AGE_S
 
+pytestmark = pytest.mark.long
+
 NOW = 1_800_000_000
 SECRET = b"0123456789abcdef" * 2
 MERCHANT = {"mchid": "1900000001", "serial_no": "5157"}

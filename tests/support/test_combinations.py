@@ -2,7 +2,11 @@
 
 from dataclasses import replace
 
+import pytest
+
 from tests.combinations import DRIVERS, LARGE_CLUSTERS, Case, not_selected
+
+pytestmark = pytest.mark.long
 
 ALL_DRIVERS = sorted(set().union(*DRIVERS.values()))
 SQL_SERVERS = DRIVERS["postgres"] | DRIVERS["mysql"] | DRIVERS["mariadb"]

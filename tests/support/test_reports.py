@@ -10,6 +10,8 @@ import pytest
 from tests.support.repository import ROOT
 from tests.support.servers.process import MINIMAL_ENVIRONMENT
 
+pytestmark = pytest.mark.processes
+
 SAMPLE = """
 import logging, os
 import pytest

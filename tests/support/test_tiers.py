@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.repository import ROOT
-from tests.tiers import slow_files
+
+pytestmark = pytest.mark.long
 
 SAMPLE = """
 import subprocess, sys
@@ -44,9 +45,7 @@ def run(tmp_path: Path, processes: None) -> Run:
     """Runs the sample with an empty PATH, and returns the output."""
     folder = tmp_path / "tests"
     folder.mkdir()
-    (folder / "slow.txt").write_text("# A comment.\n\ntest_listed.py\n")
     (folder / "test_sample.py").write_text(SAMPLE)
-    (folder / "test_listed.py").write_text("def test_listed(): ...")
     command = [sys.executable, "-m", "pytest", "-p", "tests.tiers", "-q", "--tb=line", "-rpfE"]
     variables = {"PATH": "", "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
@@ -81,25 +80,16 @@ def test_quick_tier_runs_a_new_file(run: Run, tmp_path: Path, name: str) -> None
     assert names_with("FAILED", run("-m", "quick", "-k", "added")) == {"added"}
 
 
-def test_quick_tier_does_not_import_a_listed_file(run: Run, tmp_path: Path) -> None:
-    (tmp_path / "tests/test_listed.py").write_text("import a_missing_package")
+@pytest.mark.parametrize(("tier", "name"), [("quick", "plain"), ("lint", "files")])
+def test_tier_does_not_import_the_files_of_other_tiers(
+    run: Run, tmp_path: Path, tier: str, name: str
+) -> None:
+    marks = ["pytest.mark.long", "[\n    pytest.mark.timeout(9),\n    pytest.mark.redis,\n]"]
+    for number, mark in enumerate(marks):
+        file = tmp_path / f"tests/test_{number}.py"
+        file.write_text(f"import a_missing_package\npytestmark = {mark}\n")
 
-    output = run("-m", "quick", "-k", "plain")
-
-    assert names_with("PASSED", output) == {"plain"}
-    assert "Not run: the files in tests/slow.txt" in output
-
-
-@pytest.mark.parametrize("line", ["test_renamed.py", "test_*.py"])
-def test_slow_list_rejects_a_missing_file_and_a_pattern(tmp_path: Path, line: str) -> None:
-    (tmp_path / "tests").mkdir()
-    (tmp_path / "tests/test_sample.py").touch()
-    (tmp_path / "tests/slow.txt").write_text(line)
-
-    with pytest.raises(pytest.UsageError, match="lists files that do not exist") as caught:
-        slow_files(tmp_path)
-
-    assert line in str(caught.value)
+    assert names_with("PASSED", run("-m", tier, "-k", name)) == {name}
 
 
 def test_combinations_tier_has_the_driver_that_is_not_selected(run: Run) -> None:
@@ -109,7 +99,7 @@ def test_combinations_tier_has_the_driver_that_is_not_selected(run: Run) -> None
 def test_extended_tier_names_missing_programs(run: Run) -> None:
     output = run("-m", "extended")
 
-    assert names_with("PASSED", output) == {"long", "listed"}
+    assert names_with("PASSED", output) == {"long"}
     assert (
         "2  missing redis\nTo run them on Debian or Ubuntu: sudo apt-get install redis-" in output
     )
@@ -118,5 +108,5 @@ def test_extended_tier_names_missing_programs(run: Run) -> None:
 def test_require_all_fails_tests_of_missing_programs(run: Run) -> None:
     output = run("-m", "extended or lint", "--require-all")
 
-    assert names_with("PASSED", output) == {"long", "listed", "files"}
+    assert names_with("PASSED", output) == {"long", "files"}
     assert names_with("ERROR", output) == {"fixture", "parameter[redis]"}

@@ -21,6 +21,8 @@ from tests.support.pages import sections
 from tests.support.servers import sql
 from tests.support.servers.postgres import PostgresServer
 
+pytestmark = pytest.mark.long
+
 # Selects two groups of the suite, and plants a bug that one case detects.
 PLANTED_BUG = """
 from trypact_coordinator import journal_conformance

@@ -40,7 +40,7 @@ from tests.support.unpaid_order import place_unpaid_order
 from tests.support.waiting import SECONDS_MAX, until
 
 # One coordinator and one browser serve all tests.
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module")]
 SCRIPT = "<script>alert(1)</script>"
 UPDATE_INTERVAL_MS = 2_000
 TIMEOUT_MS = SECONDS_MAX * 1000

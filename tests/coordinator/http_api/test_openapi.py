@@ -35,6 +35,8 @@ from trypact_coordinator.transport import fence_wire, http_wire
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN
 
+pytestmark = pytest.mark.long
+
 # 503 is an outcome, for example after a timeout of 1 ms.
 CONFIGURATION = """
 [checks.not_a_server_error]

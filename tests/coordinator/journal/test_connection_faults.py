@@ -18,6 +18,8 @@ from trypact_coordinator.ports import Health, Heartbeat, Instance, Journal, Writ
 from tests.support.servers.proxy import Cut, Proxy
 from tests.support.servers.sql import execute
 
+pytestmark = pytest.mark.long
+
 APPLIED, CONFLICT = WriteStatus.APPLIED, WriteStatus.CONFLICT
 
 

@@ -22,6 +22,8 @@ from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 
 class Database:
     """A primary with an asynchronous standby."""

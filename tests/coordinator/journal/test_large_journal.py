@@ -29,6 +29,8 @@ from tests.coordinator.journal.cases import OLD_ROWS, ROWS, SEARCHES, WORD_SEARC
 from tests.support.servers.sql import execute
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 # Copies of a closed transaction, of which the older half waits for a timer.
 FILL = f"""
 WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {2 * ROWS})

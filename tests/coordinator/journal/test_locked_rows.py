@@ -26,6 +26,8 @@ from trypact_coordinator.runtime.transactions.group_commit import GroupCommit, W
 from tests.support.servers.sql import connect, execute, run
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 APPLIED, LOCKED = WriteStatus.APPLIED, WriteStatus.LOCKED
 
 

@@ -48,6 +48,8 @@ from tests.support.servers.mysql import MariaDbServer, MySqlServer, copy_data
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.sql import ERRORS, connect, execute, run
 
+pytestmark = pytest.mark.long
+
 APPLIED = (WriteStatus.APPLIED,)
 LOCK_WAITS = (
     "SELECT count(*) FROM information_schema.processlist"

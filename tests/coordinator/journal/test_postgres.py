@@ -42,6 +42,8 @@ from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.proxy import Cut, Proxy
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 STORED_COLUMNS = ", ".join([*COLUMNS, "write_id", "shard"])
 COPY_FLUSHED = f"CREATE TABLE flushed AS SELECT {STORED_COLUMNS} FROM transactions"
 RESTORE_FLUSHED = f"INSERT INTO transactions ({STORED_COLUMNS}) TABLE flushed"

@@ -28,6 +28,8 @@ from trypact_coordinator.ports import Alert, Instance, Query
 
 from tests.coordinator.journal.cases import SEARCHES
 
+pytestmark = pytest.mark.postgres
+
 EXPLAIN = """
 DO $$ DECLARE setting text; BEGIN
     FOREACH setting IN ARRAY ARRAY[

@@ -8,6 +8,8 @@ from trypact_coordinator.journal import open_journal
 
 from tests.support.servers.proxy import Proxy
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("server", "read", "on_replica"),

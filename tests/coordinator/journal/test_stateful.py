@@ -26,6 +26,8 @@ from trypact_coordinator.ports import Instance, Journal, Query, Write
 
 from tests.support.servers.sql import ERRORS, execute
 
+pytestmark = pytest.mark.long
+
 XIDS = st.sampled_from(["a", "B", "a'", "b\\", "c"])
 TEXTS = st.sampled_from(["", "x", "é", 'quo"te\\', "nul\0", "{},NULL", "a b", "'; --"])
 LABELS = st.lists(st.tuples(st.sampled_from(["k", "l"]), TEXTS), max_size=2).map(tuple)

@@ -19,6 +19,8 @@ from trypact_coordinator.ports import AppendResult, Write
 
 from tests.support.servers import sql
 
+pytestmark = pytest.mark.long
+
 
 def functions_of(*modules: str) -> set[object]:
     names = (vars(import_module(module)) for module in modules)

@@ -5,4 +5,4 @@ from trypact_coordinator.journal_conformance.takeover import *  # noqa: F403
 
 from tests.coordinator.journal.cases import SERVERS
 
-pytestmark = pytest.mark.parametrize("opener", SERVERS, indirect=True)
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("opener", SERVERS, indirect=True)]

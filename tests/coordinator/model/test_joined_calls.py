@@ -11,6 +11,8 @@ from tests.coordinator.model.joined_calls import JoinedCallsModel
 from tests.coordinator.sim import run_bugs
 from tests.coordinator.sim.run_bugs import MISSING_WORK, VALID_RUN_REJECTED, WRONG_WORK
 
+pytestmark = pytest.mark.long
+
 NOT_JOINING = "joined calls, a service that does not join"
 
 

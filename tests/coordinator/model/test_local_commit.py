@@ -11,6 +11,8 @@ from tests.coordinator.model.configurations import local_commit_models
 from tests.coordinator.model.explorer import explore
 from tests.coordinator.model.world import NOW, Fence
 
+pytestmark = pytest.mark.long
+
 MODELS = local_commit_models()
 MODEL = MODELS["a local commit"]
 

@@ -10,6 +10,8 @@ from tests.coordinator.model.configurations import lost_history_models
 from tests.coordinator.model.explorer import explore
 from tests.support.marks import soak_except
 
+pytestmark = pytest.mark.long
+
 MODELS = lost_history_models()
 LARGEST = {"lost history, a pivot", "lost history, interactive"}
 

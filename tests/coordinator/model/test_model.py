@@ -34,6 +34,8 @@ from tests.coordinator.model.world import POLICY, Config, Fence, World
 from tests.coordinator.sim.mutants import patch_recovery
 from tests.support.marks import soak_except
 
+pytestmark = pytest.mark.long
+
 CONFIGS = configurations(BRANCHES)
 LARGEST = {
     "saga in sequence",

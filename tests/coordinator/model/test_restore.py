@@ -11,6 +11,8 @@ from tests.coordinator.model.configurations import restore_models
 from tests.coordinator.model.explorer import explore
 from tests.support.marks import soak_except
 
+pytestmark = pytest.mark.long
+
 MODELS = restore_models()
 LARGEST = {"a restore, one branch", "a restore, a pivot"}
 

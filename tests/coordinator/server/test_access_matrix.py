@@ -30,6 +30,8 @@ from tests.support.http_api import problem, serve_http
 from tests.support.repository import ROOT
 from tests.support.shared_store import SharedStore
 
+pytestmark = pytest.mark.long
+
 METHODS = {
     method.name: method
     for service in SERVICES

@@ -31,6 +31,8 @@ from tests.support.scripted_participant import errs, refuses
 from tests.support.servers.webhook import WebhookReceiver, webhook_receiver
 from tests.support.waiting import last_for
 
+pytestmark = pytest.mark.long
+
 DECIDED = initiator_pb2.WAIT_UNTIL_DECIDED
 MINUTE, HOUR = 60_000_000, 3_600_000_000
 KEY = b"k" * 32

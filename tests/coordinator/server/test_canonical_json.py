@@ -13,6 +13,8 @@ from trypact_coordinator.core.errors import LimitExceeded
 from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.server.http_api import canonical_json
 
+pytestmark = pytest.mark.long
+
 SCALARS = st.none() | st.booleans() | st.integers() | st.text()
 VALUES = st.recursive(
     SCALARS | st.floats(allow_nan=False, allow_infinity=False),

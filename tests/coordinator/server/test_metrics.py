@@ -37,6 +37,8 @@ from tests.support.scripted_participant import (
 )
 from tests.support.servers.process import ServerProcess, start_coordinator
 
+pytestmark = pytest.mark.long
+
 DECIDED = 2
 FAST_SETTINGS = (
     *("--http-listen", "127.0.0.1:0", "--backoff-base", "1ms", "--backoff-cap", "1ms"),

@@ -19,6 +19,8 @@ from tests.support.harness import (
 from tests.support.scripted_participant import ScriptedParticipant, errs, hangs, says
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 CONFIRMED, CANCELLED = 4, 5
 SETTINGS = RuntimeSettings()
 

@@ -11,6 +11,8 @@ from tests.support.harness import Harness, branch, refused
 from tests.support.http_api import ORDER, problem, serve_http
 from tests.support.repository import ROOT
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("revision", [str(OLDEST_REVISION - 1), str(REVISION + 1), "", "new"])
 async def test_each_front_rejects_a_revision_that_is_not_served(

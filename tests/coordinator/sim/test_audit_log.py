@@ -20,6 +20,8 @@ from trypact_coordinator.runtime.clock import JournalClock
 
 from tests.coordinator.sim.runs import run_virtual
 
+pytestmark = pytest.mark.long
+
 EVE = AuditEntry(1, "eve", "pause", "x", token_id="e", peer="ipv4:10.0.0.1:1")
 ADA = replace(EVE, actor="ada", token_id="a")
 CALLS = 1_000

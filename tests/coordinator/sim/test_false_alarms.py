@@ -13,7 +13,7 @@ from tests.coordinator.sim.deploys import BRANCHES, Site, run
 from tests.coordinator.sim.one_coordinator import hangs
 from tests.support.virtual_loop import StandaloneLoop
 
-pytestmark = pytest.mark.usefixtures("silent_log")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
 
 async def serve(site: Site) -> None:

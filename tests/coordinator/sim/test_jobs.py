@@ -10,6 +10,8 @@ from trypact_coordinator.runtime.jobs import Jobs, Stage
 
 from tests.support.virtual_loop import StandaloneLoop
 
+pytestmark = pytest.mark.long
+
 
 class Job:
     def __init__(self, error: Exception | None = None) -> None:

@@ -10,6 +10,8 @@ from tests.coordinator.sim.mutants import assert_detected, missing_from_traces
 from tests.coordinator.sim.run_bugs import MISSING_WORK, VALID_RUN_REJECTED, WRONG_WORK
 from tests.coordinator.sim.simulation import run_seed
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     "seeds",

@@ -9,6 +9,8 @@ from trypact_coordinator.core.transaction import SETTLED, State
 from tests.coordinator.sim.simulation import Simulation
 from tests.coordinator.sim.workload import MIXED, draw_mixed
 
+pytestmark = pytest.mark.soak
+
 # The effects of the confirmed transaction.
 CONFIRMED = {
     "TRY": {"seat", "rent", "charge", "stamp"},

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
+import pytest
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
@@ -24,6 +25,8 @@ from trypact_coordinator.runtime.transactions.pruner import Pruner
 
 from tests.coordinator.sim.runs import run_virtual
 from tests.support.shared_store import SharedStore
+
+pytestmark = pytest.mark.long
 
 SETTINGS = RuntimeSettings(retention_ms=2_000, outcome_retention_ms=2_000, sweep_page_size=4)
 

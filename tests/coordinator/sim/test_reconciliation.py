@@ -69,6 +69,8 @@ from trypact_coordinator.server.monitoring.metrics import Metrics
 
 from tests.support.virtual_loop import StandaloneLoop
 
+pytestmark = pytest.mark.long
+
 T0 = 1_800_000_000_000_000
 AUDIT = AuditEntry(T0, "ada", "reconcile", reason="restored")
 BRANCHES = (BranchSpec("a", Kind.SAGA, "a.do"), BranchSpec("b", Kind.SAGA, "b.do"))

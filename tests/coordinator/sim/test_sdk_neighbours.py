@@ -30,7 +30,7 @@ from tests.support.calls import NoFence
 from tests.support.marks import soak_except
 from tests.support.virtual_loop import StandaloneEnvironment
 
-pytestmark = pytest.mark.usefixtures("silent_log")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
 SECONDS = 4
 FOR_EVER_S = 3_600.0

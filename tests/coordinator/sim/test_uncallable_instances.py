@@ -26,7 +26,7 @@ from tests.coordinator.sim.one_coordinator import ACTIONS, NOTE, PAY
 from tests.support.shared_store import SharedStore
 from tests.support.virtual_loop import StandaloneLoop
 
-pytestmark = pytest.mark.usefixtures("silent_log")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
 
 async def bank(call: Call) -> Answer:

@@ -22,7 +22,7 @@ from trypact_coordinator.transport.loopback import LoopbackTransport
 from tests.coordinator.sim.one_coordinator import ACTIONS, BOOK, NOTE, PAY, hangs
 from tests.support.virtual_loop import StandaloneLoop
 
-pytestmark = pytest.mark.usefixtures("silent_log")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
 URL = "https://bank.example/trypact"
 SECONDS = 60

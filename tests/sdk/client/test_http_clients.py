@@ -23,6 +23,8 @@ from tests.sdk.client.http_seller import serving
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.world import World
 
+pytestmark = pytest.mark.long
+
 
 def pay(client: trypact.SyncClient) -> Any:
     with client.joined(flask.request.headers.items()) as tx:

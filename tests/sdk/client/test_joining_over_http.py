@@ -12,6 +12,8 @@ from tests.sdk.client.http_seller import post, serving
 from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
+pytestmark = pytest.mark.long
+
 
 def sell(client: trypact.SyncClient) -> Any:
     """Freeze the requested amount in the caller's transaction."""

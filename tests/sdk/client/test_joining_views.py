@@ -14,6 +14,8 @@ from trypact.contrib.fastapi import Trypact
 from tests.sdk.client.joining_views import Post, in_django, in_fastapi, in_flask, in_starlette
 from tests.support.world import World, freeze
 
+pytestmark = pytest.mark.long
+
 # The scripts of the requests of one call, their statuses, and the amount that the order costs.
 CASES = [
     (["sell"], [200], 1),

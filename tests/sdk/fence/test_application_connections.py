@@ -30,6 +30,8 @@ from tests.sdk.fence.stock import server_of
 from tests.support.django_stock import add_database
 from tests.support.servers.redis import DEPLOYMENTS
 
+pytestmark = pytest.mark.long
+
 ENDINGS = (None, Refuse("no"), ZeroDivisionError(), asyncio.CancelledError())
 DRIVERS = {
     "sqlite": "sqlite",

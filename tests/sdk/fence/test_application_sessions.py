@@ -35,6 +35,8 @@ from tests.support.inbox import Delivery
 from tests.support.language_services import SECRET
 from tests.support.pages import sections
 
+pytestmark = pytest.mark.long
+
 db: Any = SQLAlchemy()
 MOVES = {"try": (-2, 2), "confirm": (0, -2), "cancel": (2, -2)}
 TRY = IncomingCall("x", "b", "shop.sell", Kind.TCC, Operation.TRY)

@@ -24,6 +24,8 @@ from tests.support.language_services import connect
 from tests.support.lock_conflicts import deadlock, locked_row
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 ON_SERVERS = [name for name in LOCKING if "sqlite" not in name and name != "psycopg pool"]
 # Each with the way in which the handler sends its statements.
 LAYERS = [

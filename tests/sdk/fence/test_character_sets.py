@@ -9,6 +9,8 @@ from trypact.fence import SqlAlchemyFence
 from tests.sdk.fence.inventory import call
 from tests.support.calls import answer_one
 
+pytestmark = pytest.mark.long
+
 TEXT = "ü谢😀"
 
 

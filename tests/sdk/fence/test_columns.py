@@ -6,6 +6,8 @@ from trypact._statements.columns import TableDefinition, read_table
 
 from tests.sdk.fence.inventory import Inventory, on
 
+pytestmark = pytest.mark.long
+
 
 def read(inventory: Inventory, name: str) -> TableDefinition | None:
     with inventory.fence.database.begin(time_limits(), read_only=True) as transaction:

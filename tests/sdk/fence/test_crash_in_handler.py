@@ -8,9 +8,14 @@ from trypact._call import Ok
 
 from tests.sdk.fence.stock import DATABASES, INDIVIDUALLY, Shop
 
-pytestmark = pytest.mark.parametrize(
-    "shop", [pytest.param((store, INDIVIDUALLY), id=store) for store in DATABASES], indirect=True
-)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.parametrize(
+        "shop",
+        [pytest.param((store, INDIVIDUALLY), id=store) for store in DATABASES],
+        indirect=True,
+    ),
+]
 
 
 @pytest.mark.parametrize("operation", ["try", "confirm", "cancel"])

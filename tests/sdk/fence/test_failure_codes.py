@@ -19,6 +19,8 @@ from trypact.v1.transaction_pb2 import FAILURE_HANDLER_FAILED
 from tests.sdk.fence.stock import LOCKING, MYSQL_FAMILY, Shop, open_store
 from tests.support.databases import execute
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=LOCKING)
 def store(request: pytest.FixtureRequest) -> str:

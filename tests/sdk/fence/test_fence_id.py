@@ -26,6 +26,8 @@ from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.postgres
+
 OTHER_ID = "f" * 32
 EXCHANGE = f"UPDATE trypact_fence SET reason = '{OTHER_ID}' WHERE xid = ''"
 WAITING = "SELECT FROM pg_locks WHERE NOT granted AND relation = 'trypact_fence'::regclass"

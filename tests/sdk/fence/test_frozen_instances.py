@@ -31,6 +31,8 @@ from tests.support.calls import run_call, run_effect
 from tests.support.databases import SqlAlchemyStock, execute, update
 from tests.support.waiting import SECONDS_MAX, wait_until
 
+pytestmark = pytest.mark.long
+
 FENCES = (
     *("postgresql", "asyncpg", "psycopg, async", "psycopg pool", "django postgresql"),
     *("mysql", "mariadb+asyncmy", "django mariadb"),

@@ -39,6 +39,8 @@ from tests.support.databases import REDIS_STOCK, update
 from tests.support.mongodb_stock import finish
 from tests.support.servers.redis import DEPLOYMENTS
 
+pytestmark = pytest.mark.long
+
 SELL = update(sold=1)
 ONE_MORE = {"_id": "a"}, {"$inc": {"sold": 1}}
 

@@ -39,6 +39,8 @@ from tests.support.databases import update
 from tests.support.inbox import Delivery
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 SELL = text(update(sold=1))
 TRY = IncomingCall("x", "b", "shop.sell", Kind.SAGA, Operation.TRY)
 UNCHANGED = (10, 0, 0)

@@ -19,6 +19,8 @@ from tests.support.locks import ACCOUNT, Wallet
 from tests.support.pages import sections
 from tests.support.servers.redis import RedisServer
 
+pytestmark = pytest.mark.redis
+
 DRIVERS = {"postgres": "postgresql+psycopg", "mariadb": "mysql+pymysql", "mysql": "mysql+pymysql"}
 
 

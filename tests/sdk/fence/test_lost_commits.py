@@ -12,6 +12,8 @@ from tests.sdk.fence.stock import DJANGO, MYSQL_FAMILY, Shop, open_store, server
 from tests.support.servers.proxy import Cut
 from tests.support.servers.proxy_thread import ProxyThread
 
+pytestmark = pytest.mark.long
+
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 MYSQL = tuple(name for name in MYSQL_FAMILY if name not in DJANGO)
 SERVED = ("postgresql", *MYSQL, "asyncpg", "psycopg, async", "psycopg", "psycopg pool")

@@ -18,6 +18,8 @@ from trypact.fence._rules import RUN_INDIVIDUALLY
 from tests.sdk.fence.inventory import Inventory, call, on
 from tests.support.calls import answer_async, answer_many_async
 
+pytestmark = pytest.mark.postgres
+
 POOLED = ("postgresql", "psycopg pool", "asyncpg", "psycopg, async", "django postgresql")
 Deliver = Callable[[str, Any, int], list[Any]]
 

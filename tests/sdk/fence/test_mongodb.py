@@ -27,6 +27,8 @@ from tests.support.servers.mongodb import MongoServer, ReplicaSet
 from tests.support.servers.process import start_coordinator
 from tests.support.waiting import SECONDS_MAX, wait_until
 
+pytestmark = pytest.mark.long
+
 everywhere = on(*MONGODB)
 UNCHANGED = ((10, 0, 0), None)
 # MongoDB's code for a collection that a migration has locked.

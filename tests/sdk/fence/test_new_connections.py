@@ -20,6 +20,8 @@ from tests.support.routines import OK, Session, body
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.proxy_thread import ProxyThread
 
+pytestmark = pytest.mark.long
+
 SETTINGS, BACKEND_PID = mysql._SETTINGS.encode(), b"SELECT pg_backend_pid()"
 PROBE = vitess.PROBE.encode()
 UNCHANGED = (b"", b"")

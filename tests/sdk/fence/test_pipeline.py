@@ -17,6 +17,8 @@ from trypact._drivers.sqlalchemy.fence_pool import connect_in_fence_pool
 from tests.sdk.fence.inventory import Inventory, call
 from tests.support.databases import SqlAlchemyStock
 
+pytestmark = pytest.mark.postgres
+
 Connection = psycopg.Connection[Any]
 ADD = "INSERT INTO number VALUES (%s) RETURNING n"
 

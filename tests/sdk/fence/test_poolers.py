@@ -24,6 +24,8 @@ from tests.support.routines import OK, Session, body
 from tests.support.servers.pgbouncer import PgBouncer
 from tests.support.servers.postgres import PostgresServer
 
+pytestmark = pytest.mark.long
+
 # Enough statements for the driver to prepare them, and enough threads to exchange sessions.
 TRANSACTIONS, THREADS = 120, 8
 INSERT = "INSERT INTO effect (xid, operation) VALUES "

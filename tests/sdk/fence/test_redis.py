@@ -19,6 +19,8 @@ from tests.support.databases import REDIS_STOCK, RedisStock
 from tests.support.servers.redis import DEPLOYMENTS, RedisSentinel, RedisServer
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 
 

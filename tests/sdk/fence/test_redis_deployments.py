@@ -30,6 +30,8 @@ from tests.support.servers.redis import (
 )
 from tests.support.waiting import last_for
 
+pytestmark = pytest.mark.redis
+
 # Hash tags, topics and branch ids with a slot on the first, second and third node of a cluster.
 TAGS = ("b", "c", "a")
 FIRST, SECOND = TAGS[:2]

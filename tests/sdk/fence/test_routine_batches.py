@@ -37,6 +37,8 @@ from tests.support.routines import (
     outcome_of,
 )
 
+pytestmark = pytest.mark.long
+
 # Fixtures.
 server = routine_cases.server
 url = routine_cases.url

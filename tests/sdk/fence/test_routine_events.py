@@ -11,6 +11,8 @@ from tests.sdk.fence import routine_cases
 from tests.support.calls import answer_many, answer_one
 from tests.support.routines import OK, DatabaseError, body, derived_event_ids
 
+pytestmark = pytest.mark.long
+
 # Fixtures.
 server = routine_cases.server
 url = routine_cases.url

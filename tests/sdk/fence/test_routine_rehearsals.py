@@ -23,6 +23,8 @@ from tests.sdk.fence.stock import server_of
 from tests.support.routines import OK, SERVERS, DatabaseError, Session, body, installed
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 EFFECT = "INSERT INTO effects VALUES ('x', %s)"
 
 

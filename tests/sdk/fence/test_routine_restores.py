@@ -12,6 +12,8 @@ from trypact_coordinator.transport import http_wire
 from tests.sdk.fence.stock import server_of
 from tests.support.routines import SERVERS, DatabaseError, Session, installed
 
+pytestmark = pytest.mark.long
+
 RESULT = '{"payload": "茶\\"", "seat": 1}'
 
 

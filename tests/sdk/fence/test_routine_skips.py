@@ -20,6 +20,8 @@ from tests.support.routines import (
     wait_until_blocked,
 )
 
+pytestmark = pytest.mark.long
+
 Connect = Callable[..., Session]
 
 

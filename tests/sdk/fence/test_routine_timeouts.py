@@ -12,6 +12,8 @@ from tests.sdk.fence.stock import server_of
 from tests.support.routines import OK, SERVERS, Session, body, installed, instant, skip_body
 from tests.support.servers.postgres import PostgresServer
 
+pytestmark = pytest.mark.long
+
 IDLE = "idle_in_transaction_session_timeout"
 TIMEOUTS = f"SELECT current_setting('{IDLE}'), current_setting('lock_timeout')"
 SHORTER = ("4500ms", "90ms")

@@ -63,6 +63,8 @@ from tests.support.routines import (
 from tests.support.servers.mysql import MariaDbServer
 from tests.support.servers.postgres import PostgresServer
 
+pytestmark = pytest.mark.long
+
 # Fixtures.
 server = routine_cases.server
 url = routine_cases.url

@@ -25,6 +25,8 @@ from tests.support.calls import BatchCall, run_batch, run_call
 from tests.support.databases import execute
 from tests.support.routines import OK, SERVERS, DatabaseError, Session, body, installed
 
+pytestmark = pytest.mark.long
+
 TEMPORARY = "CREATE TEMPORARY TABLE trypact_fence AS SELECT * FROM trypact_fence WHERE 1 = 0"
 
 

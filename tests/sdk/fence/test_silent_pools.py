@@ -46,7 +46,7 @@ from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import SECONDS_MAX, until, wait_until
 
 # A second wait for a silent connection would last for the usual deadline of 60 s.
-pytestmark = pytest.mark.timeout(SECONDS_MAX + 20, func_only=True)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(SECONDS_MAX + 20, func_only=True)]
 
 POOL_SIZE = 3
 ADVISED_POOL = {"min_size": POOL_SIZE, "timeout": 3, "reconnect_timeout": 3}

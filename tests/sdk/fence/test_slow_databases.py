@@ -23,6 +23,8 @@ from tests.support.databases import execute
 from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import block_for, last_for
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def proxy(request: pytest.FixtureRequest, name: str) -> Iterator[ProxyThread]:

@@ -28,6 +28,8 @@ from tests.support.calls import run_effect
 from tests.support.databases import execute
 from tests.support.routines import OK, SERVERS, Session, body
 
+pytestmark = pytest.mark.long
+
 # The operations of branches, in their order.
 BRANCHES = (("try", "confirm"), ("try", "cancel"), ("deliver",))
 

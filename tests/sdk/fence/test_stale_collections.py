@@ -32,7 +32,7 @@ from tests.sdk.fence.teams import (
 from tests.support.calls import answer_one
 from tests.support.waiting import SECONDS_MAX
 
-pytestmark = pytest.mark.parametrize(("orm_name", "name"), ALL)
+pytestmark = [pytest.mark.long, pytest.mark.parametrize(("orm_name", "name"), ALL)]
 
 JOIN = "INSERT INTO roster (team_id, player_id) VALUES (1, 2)"
 LEAVE = "DELETE FROM roster"

@@ -35,6 +35,8 @@ from tests.sdk.fence.stock import open_store
 from tests.support.calls import answer_many, answer_one, on_worker
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 SQLALCHEMY = [each for each in ALL if each[0] != "Django"]
 POSTGRESQL = [(orm, stores[0]) for orm, stores in STORES.items()]
 OWN_UPDATE = "UPDATE account SET cents = cents + 5 WHERE id = {}"

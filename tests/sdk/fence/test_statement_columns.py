@@ -21,6 +21,8 @@ from tests.sdk.fence.declaring import declare
 from tests.sdk.fence.inventory import Inventory, call, on
 from tests.support.calls import answer_one
 
+pytestmark = pytest.mark.long
+
 SERVERS = ("postgresql", "mariadb", "mysql")
 DRIVERS = (*SERVERS, "psycopg", "asyncpg", "mariadb+asyncmy", "django postgresql", "django mariadb")
 ACCOUNT = sa.table("account", *map(sa.column, ("id", "free", "cents", "fee")))

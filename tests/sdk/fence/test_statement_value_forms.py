@@ -10,12 +10,15 @@ from enum import Enum, StrEnum
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
+import pytest
 import sqlalchemy as sa
 from trypact import Places, statement
 from trypact._call import Ok, Refused
 
 from tests.sdk.fence.declaring import declare
 from tests.sdk.fence.inventory import Inventory, call, on
+
+pytestmark = pytest.mark.long
 
 POSTGRESQL = ("postgresql",)
 MYSQL = ("mysql", "mariadb")

@@ -10,6 +10,8 @@ from trypact._database.queries import result_of
 from tests.sdk.fence import routine_cases
 from tests.support.routines import Session, body
 
+pytestmark = pytest.mark.long
+
 # Fixtures.
 server = routine_cases.server
 url = routine_cases.url

@@ -27,7 +27,7 @@ from tests.support.servers.proxy import Cut
 from tests.support.tutorials import check_commands
 from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = pytest.mark.timeout(TOOL_SECONDS_MAX)
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 GO = pytest.param("go", marks=pytest.mark.go)
 TYPESCRIPT = pytest.param("typescript", marks=pytest.mark.node)
 SPRING = pytest.param("spring", marks=[pytest.mark.maven, pytest.mark.soak])

@@ -23,7 +23,7 @@ from tests.support.language_services import TOOL_SECONDS_MAX
 from tests.support.servers.process import free_address, free_port
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(TOOL_SECONDS_MAX)
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 LANGUAGES = [
     pytest.param("go", marks=pytest.mark.go),
     pytest.param("typescript", marks=pytest.mark.node),

@@ -12,6 +12,8 @@ from tests.support.repository import ROOT
 from tests.support.servers.process import BIN
 from tests.support.tutorials import check_commands
 
+pytestmark = pytest.mark.long
+
 GUIDE = sections("docs/how-to/test-your-participant.md")
 FILES = {
     "`node:test`": [builds.TS_EXAMPLE / "payment" / "test" / "shop.test.ts"],

@@ -38,6 +38,8 @@ from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.support.tutorials import check_commands
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.long
+
 ADMIN_TOKEN = "the-token-of-the-administrator-in-these-tests"
 LIBRARY_TESTS = wallet.LIBRARY / "dubbo-tests"
 EXAMPLE = wallet.EXAMPLE / "dubbo"

@@ -17,7 +17,7 @@ from tests.support.repository import ROOT
 from tests.support.servers.postgres import PostgresServer
 from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = pytest.mark.timeout(TOOL_SECONDS_MAX)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 PAGE = "docs/how-to/reliable-events.md"
 PROGRAM = "tests/sdk/languages/events_service.py"
 LANGUAGES = [

@@ -25,6 +25,8 @@ from tests.support.servers.process import (
     start_coordinator,
 )
 
+pytestmark = pytest.mark.long
+
 VERSIONS_IN_BOOT_3 = {
     "boot": wallet.BOOT_OLDEST,
     "feign": "12.5",

@@ -11,6 +11,8 @@ from tests.sdk.languages import wallet
 from tests.support.language_services import TOOL_SECONDS_MAX, run_tool
 from tests.support.repository import ROOT
 
+pytestmark = pytest.mark.long
+
 PROJECTS = [
     "sdk/java",
     "examples/java",

@@ -24,7 +24,7 @@ from tests.support.language_services import (
 from tests.support.servers.postgres import PostgresServer
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.maven, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+pytestmark = [pytest.mark.postgres, pytest.mark.maven, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
 TABLE = "CREATE TABLE effects (xid TEXT, operation TEXT, name TEXT, cents BIGINT)"
 

@@ -34,6 +34,8 @@ from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, free_address, start_coordinator
 from tests.support.servers.programs import require
 
+pytestmark = pytest.mark.long
+
 GO_MODULES = (GO_LIBRARY, GO_LIBRARY / "integration", GO_EXAMPLE, GO_ORDERS)
 TABLES = (
     "CREATE TABLE effects (xid VARCHAR(128), effect VARCHAR(64))",

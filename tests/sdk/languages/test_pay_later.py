@@ -36,7 +36,7 @@ from tests.support.repository import ROOT
 from tests.support.servers.postgres import PostgresServer
 from tests.support.waiting import last_for, until
 
-pytestmark = pytest.mark.timeout(TOOL_SECONDS_MAX)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 SHOPS = [
     ("python", "postgres"),
     ("python", "mysql"),

@@ -17,7 +17,7 @@ from tests.sdk.languages.orders_server import OrdersServer
 from tests.support.language_services import TOOL_SECONDS_MAX
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(TOOL_SECONDS_MAX)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 TABLE = read_table("production_events")
 # The language of each column, its servers, and its marks. The FastAPI tutorial needs PostgreSQL.
 COLUMNS = {

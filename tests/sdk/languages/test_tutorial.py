@@ -12,6 +12,8 @@ from tests.support.language_services import TOOL_SECONDS_MAX, install_fence
 from tests.support.pages import Block, sections
 from tests.support.tutorials import check_commands
 
+pytestmark = pytest.mark.processes
+
 QUICK_JVM = " ".join(wallet.QUICK_JVM)
 # The first block of each section builds the example.
 _, *THREE_LANGUAGES = sections("examples/README.md")["One transaction in three languages"]

@@ -35,6 +35,8 @@ from tests.sdk.languages.values import (
 )
 from tests.support.calls import answer_one
 
+pytestmark = pytest.mark.long
+
 SERVERS = ["sqlite", "postgres", "mariadb", "mysql"]
 IN_FILES = {"optional": "integer?", "instant": "datetime", "local": "datetime"}
 IN_PROTOBUF = {"integer": "INT64", "float": "DOUBLE", "boolean": "BOOL", "instant": "MESSAGE"}

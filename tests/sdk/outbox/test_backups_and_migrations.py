@@ -19,6 +19,8 @@ from tests.sdk.outbox.statements import execute, on_servers, pages_read
 from tests.support.inbox import Delivery, row_of, ship
 from tests.support.outbox import OutboxDatabase
 
+pytestmark = pytest.mark.long
+
 on_postgresql = pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
 
 ROWS = 20_000

@@ -12,6 +12,8 @@ from trypact.outbox import _relay as relay_module
 from tests.sdk.outbox.statements import execute, on_servers, pages_read
 from tests.support.outbox import OutboxDatabase, RecordingPublisher
 
+pytestmark = pytest.mark.long
+
 BACKLOG = 1_000
 
 

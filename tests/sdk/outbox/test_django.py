@@ -12,6 +12,8 @@ from trypact.outbox import Message, Outbox
 
 from tests.support.django_stock import add_database
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=["sqlite", "postgresql", "mariadb", "mysql"])
 def alias(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:

@@ -29,6 +29,8 @@ from tests.support.servers.kafka import KafkaServer
 from tests.support.servers.process import free_address
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.long
+
 TOPIC = "order.paid"
 WAIT_S_MAX = 60
 # Java's client sends these keys to the partitions 0 and 1 of two.

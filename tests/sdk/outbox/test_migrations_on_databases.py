@@ -10,6 +10,8 @@ from trypact.outbox import Message, Outbox, outbox_table
 
 from tests.support.outbox import OutboxDatabase
 
+pytestmark = pytest.mark.long
+
 MAKERS: list[tuple[Callable[[MetaData], Table], Callable[[Table], Any]]] = [
     (outbox_table, lambda table: Outbox(table=table)),
     (inbox_table, lambda table: Inbox("shipping", table=table)),

@@ -21,6 +21,8 @@ from trypact.outbox._cli import outbox as outbox_command
 
 from tests.support.outbox import OutboxDatabase
 
+pytestmark = pytest.mark.long
+
 on_servers = pytest.mark.parametrize("shop", ["postgresql", "mariadb", "mysql"], indirect=True)
 on_innodb = pytest.mark.parametrize("shop", ["mariadb", "mysql"], indirect=True)
 

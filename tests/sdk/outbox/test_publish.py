@@ -20,6 +20,8 @@ from tests.sdk.fence.stock import server_of
 from tests.sdk.outbox.publishers import OUTBOX, Database
 from tests.support.routines import SERVERS, DatabaseError, Session, installed, wait_until_blocked
 
+pytestmark = pytest.mark.long
+
 on_servers = pytest.mark.parametrize("shared", SERVERS, indirect=True)
 on_mysql = pytest.mark.parametrize("shared", ["mariadb", "mysql"], indirect=True)
 

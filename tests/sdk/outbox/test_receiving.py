@@ -44,6 +44,8 @@ from tests.support.servers.rabbitmq import RabbitMqServer
 from tests.support.servers.redis import DEPLOYMENTS, RedisDeployment, RedisServer
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 TOPIC = "order.paid"
 _numbers = itertools.count(1)
 

@@ -28,6 +28,8 @@ from tests.support.django_stock import add_database
 from tests.support.inbox import Delivery
 from tests.support.routines import derived_event_ids
 
+pytestmark = pytest.mark.long
+
 OUTBOX, INBOX = Outbox(), Inbox("bank")
 
 

@@ -33,6 +33,8 @@ from tests.support.servers.rocketmq import RocketMqServer
 from tests.support.waiting import wait_until
 from tests.system.docs.fragments import fragments
 
+pytestmark = pytest.mark.long
+
 TOPIC = "order.paid"
 WAIT_S_MAX = 60
 # The server sends these keys to different queues of two.

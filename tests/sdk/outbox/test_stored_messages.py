@@ -19,6 +19,8 @@ from tests.sdk.outbox.statements import execute
 from tests.support.inbox import Delivery, ship
 from tests.support.outbox import OutboxDatabase
 
+pytestmark = pytest.mark.long
+
 
 class Service:
     """A consumer with a named subscription. Its handler fails for the ids in `broken`."""

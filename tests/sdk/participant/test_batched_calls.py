@@ -17,6 +17,8 @@ from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 BRANCHES = 300
 PIECES = 120
 OPERATIONS = {

@@ -18,6 +18,8 @@ from trypact_coordinator.runtime.participants.registry import Registry
 from tests.sdk.direct_calls import call
 from tests.support.world import World
 
+pytestmark = pytest.mark.long
+
 OPERATIONS = ("Try", "Confirm", "Cancel", "Deliver")
 METHODS = tuple(participant_pb2.DESCRIPTOR.services_by_name["ParticipantService"].methods_by_name)
 OTHER = "other"

@@ -17,6 +17,8 @@ from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence
 from tests.support.http_participant import Deployment, deployed, serving
 from tests.support.waiting import SECONDS_MAX, until
 
+pytestmark = pytest.mark.long
+
 LOCKED, FREE = 0, 1
 DRIVERS = {"postgresql": ("psycopg", "asyncpg"), "mysql": ("pymysql", "asyncmy")}
 

@@ -22,6 +22,8 @@ from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
 from tests.sdk.testing.targets import target_of
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 Calls = Sequence[Call[int]]
 Handler = Callable[[Calls, sa.Connection], object]
 

@@ -29,6 +29,8 @@ from trypact.testing._conformance_suite.target import Description, LocalTarget, 
 from tests.support.http_participant import SECRET, served
 from tests.support.waiting import block_for
 
+pytestmark = pytest.mark.long
+
 
 @dataclass
 class Cents:

@@ -28,6 +28,8 @@ from trypact.testing._conformance_suite.report import CaseStatus
 from tests.sdk.testing.targets import target_of
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.long
+
 PASSED = (CaseStatus.PASSED, "")
 FAILED, NOT_APPLICABLE = CaseStatus.FAILED, CaseStatus.NOT_APPLICABLE
 

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.processes
+
 TESTS = """
 import pytest, trypact
 from trypact.fence import SqlAlchemyFence, sqlite_engine

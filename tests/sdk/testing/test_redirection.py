@@ -18,6 +18,8 @@ from trypact.testing import Environment, XidReused, _redirection
 from tests.sdk.testing.warehouse import Warehouse
 from tests.support.world import Bank, World, freeze
 
+pytestmark = pytest.mark.long
+
 NOWHERE = "127.0.0.1:1"
 FENCES = (
     "sqlite",

@@ -11,6 +11,8 @@ from trypact.testing import Environment, assert_atomic, conformance, simulate
 
 from tests.sdk.testing.warehouse import Reserve, Warehouse
 
+pytestmark = pytest.mark.long
+
 BRANCHES = [trypact.tcc("warehouse.ship")]
 
 

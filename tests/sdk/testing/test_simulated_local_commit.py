@@ -28,6 +28,8 @@ from trypact_coordinator.runtime.transactions.wait_conditions import (
 
 from tests.support.world import Bank, freeze
 
+pytestmark = pytest.mark.long
+
 TIMEOUT_S = 3
 AMOUNTS = {"a": 10, "b": 10, "c": 999, "d": 10}
 

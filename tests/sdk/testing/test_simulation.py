@@ -19,6 +19,8 @@ from tests.sdk.testing import broken_fences as broken
 from tests.sdk.testing.broken_fences import CorrectFence, stock_participant
 from tests.sdk.testing.warehouse import Warehouse
 
+pytestmark = pytest.mark.long
+
 
 def an_order(rng: random.Random) -> Sequence[Branch]:
     branches = [

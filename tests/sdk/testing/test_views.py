@@ -30,6 +30,8 @@ from trypact.testing import Environment, XidReused, assert_atomic
 from tests.support.databases import execute, update
 from tests.support.world import Bank, World, freeze
 
+pytestmark = pytest.mark.long
+
 ASYNC = ("aiosqlite", "asyncpg", "psycopg, async")
 DJANGO = ("django sqlite", "django postgresql")
 SELL = update(sold=1)

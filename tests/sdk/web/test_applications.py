@@ -20,6 +20,8 @@ from trypact.fence import SqlAlchemyFence, sqlite_engine
 from tests.support.servers.process import free_address, free_port
 from tests.support.world import World
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[Engine]:

@@ -34,6 +34,8 @@ from tests.support.servers.process import (
 )
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.processes
+
 SHOPS = "tests.sdk.web.shops"
 FASTAPI = f"{SHOPS}.fastapi_shop:app"
 FLASK = f"{SHOPS}.flask_shop:app"

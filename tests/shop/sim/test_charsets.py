@@ -17,6 +17,8 @@ from trypact_shop.v1 import order_pb2, payment_pb2, payment_pb2_grpc
 from tests.shop.sim.market import Market
 from tests.support.shop.payment_sandbox import NOTIFY_URL, PaymentSandbox
 
+pytestmark = pytest.mark.long
+
 # In GBK, the second byte of the last character is a backslash.
 SUBJECT = "茶杯 A+B & C 錦"
 

@@ -16,6 +16,8 @@ from trypact_shop.participants.warehouse.packing import Packer
 
 from tests.support.virtual_loop import StandaloneLoop
 
+pytestmark = pytest.mark.long
+
 # Each round fails at its database, before it needs another service.
 UNUSED: Any = None
 JOBS: dict[str, Callable[[Engine], Coroutine[None, None, None]]] = {

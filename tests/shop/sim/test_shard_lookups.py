@@ -19,6 +19,8 @@ from tests.shop.sim.databases import Database, open_databases
 from tests.shop.sim.market import RETURN_WITHIN_S, VOUCHER, Market, pay
 from tests.support.shop.deployments import create_database
 
+pytestmark = pytest.mark.long
+
 TABLES = "(?:orders|item_order_ex|order_ship)"
 # The command that shows a plan, and the pattern of a shard's number in it.
 PLANS = {

@@ -9,6 +9,8 @@ from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 from tests.shop.sim.market import Market
 
+pytestmark = pytest.mark.long
+
 
 async def test_concurrent_orders_share_dispatch_transactions_that_name_each(market: Market) -> None:
     purchases = await asyncio.gather(*(market.buy(money_paid_cents=None) for _ in range(32)))

@@ -9,6 +9,8 @@ import pytest
 from tests.shop.sim.process import Endless, ServiceLoop
 from tests.shop.sim.simulation import Simulator
 
+pytestmark = pytest.mark.long
+
 SEEDS = int(os.environ.get("TRYPACT_SHOP_SIM_SEEDS", "4"))
 
 

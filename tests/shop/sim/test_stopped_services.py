@@ -21,6 +21,8 @@ from tests.shop.sim.market import Market, pay
 from tests.support.marks import soak_except
 from tests.support.servers.redis import RedisServer
 
+pytestmark = pytest.mark.redis
+
 PLACE = {
     "place",
     "place first order",

@@ -7,6 +7,8 @@ import redis
 from tests.support.servers.mysql import MariaDbServer, MySqlServer
 from tests.support.servers.redis import RedisServer
 
+pytestmark = pytest.mark.long
+
 
 def test_mariadb_databases_are_empty_and_separate(mariadb_server: MariaDbServer) -> None:
     urls = [mariadb_server.create_database() for _ in range(2)]

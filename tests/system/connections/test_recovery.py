@@ -7,6 +7,8 @@ import pytest
 from tests.system.connections.runner import CELL_MAX_S, run_cells
 from tests.system.connections.table import Cell, Fault, Row, all_cells, all_rows, unexplained
 
+pytestmark = pytest.mark.long
+
 CELLS = all_cells()
 SAMPLE = [cell for cell in CELLS if cell.fault in cell.row.sample]
 

@@ -23,6 +23,8 @@ from tests.support.scripted_participant import ScriptedParticipant, refuses
 from tests.support.servers.process import ServerProcess, start_coordinator
 from tests.support.servers.webhook import webhook_receiver
 
+pytestmark = pytest.mark.processes
+
 TCC = transaction_pb2.BRANCH_KIND_TCC
 
 

@@ -7,6 +7,7 @@ from itertools import cycle
 from typing import Any
 
 import grpc.aio
+import pytest
 from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2, initiator_pb2_grpc
 from trypact_coordinator.audit import AuditQuery
 from trypact_coordinator.core.transaction import EntryKind
@@ -15,6 +16,8 @@ from trypact_coordinator.journal_conformance.audit import verified
 from trypact_coordinator.ports import Query
 
 from tests.system.crash.coordinators import Coordinators
+
+pytestmark = pytest.mark.processes
 
 XIDS = [f"order-{number}" for number in range(20)]
 COMMANDS_BEFORE_CRASH = 200

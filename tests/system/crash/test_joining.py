@@ -19,6 +19,8 @@ from tests.support.servers.process import ServerProcess
 from tests.system.crash.coordinators import Coordinators
 from tests.system.crash.joining_service import BEFORE_ANSWER, calling, joining_service
 
+pytestmark = pytest.mark.processes
+
 KILLED = -9
 ONLY_SQLITE = pytest.mark.parametrize("journal", ["sqlite"], indirect=True)
 WITHOUT_PIVOT = pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from tests.support.world import Bank
 from tests.system.crash import committing_initiator
 from tests.system.crash.coordinators import Coordinators
 
-pytestmark = pytest.mark.parametrize("journal", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("journal", ["sqlite"], indirect=True)]
 # With this timeout, the coordinator waits for a report for longer than any test runs.
 LONG_TIMEOUT_S = 3_600
 

@@ -13,6 +13,8 @@ from tests.support.servers.process import ServerProcess
 from tests.system.crash.coordinators import Coordinators
 from tests.system.crash.pending_participant import open_database, signed
 
+pytestmark = pytest.mark.processes
+
 KILLED = -9
 
 

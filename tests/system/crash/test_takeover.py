@@ -14,6 +14,8 @@ from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 from tests.support.counting_participant import Account, participant_of
 from tests.support.servers.process import ServerProcess, free_address, start_coordinator
 
+pytestmark = pytest.mark.postgres
+
 # Includes the start of a new connection on a busy machine.
 TAKEOVER_S_MAX = 10
 

@@ -12,7 +12,7 @@ from tests.support.repository import ROOT
 from tests.support.servers.programs import require
 from tests.system.deploy.prometheus import ALERTS
 
-pytestmark = pytest.mark.helm
+pytestmark = [pytest.mark.long, pytest.mark.helm]
 
 
 def template(*options: str) -> subprocess.CompletedProcess[str]:

@@ -20,7 +20,10 @@ from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 from tests.timeouts import LONG_S
 
-pytestmark = pytest.mark.parametrize("shop", ["sqlite", "postgresql"], indirect=True)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.parametrize("shop", ["sqlite", "postgresql"], indirect=True),
+]
 
 CENTS = 10_000
 PLACED = (200, {"id": 1, "number": "order-1-a", "cents": 1_700})

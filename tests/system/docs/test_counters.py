@@ -15,6 +15,8 @@ from tests.support.servers import sql
 from tests.support.servers.process import ServerProcess
 from tests.support.waiting import SECONDS_MAX, wait_until
 
+pytestmark = pytest.mark.processes
+
 GUIDE = sections("docs/how-to/counters.md")
 ACCOUNTS = range(3)
 CENTS = 10**6

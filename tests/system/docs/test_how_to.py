@@ -26,6 +26,8 @@ from tests.support.sandbox import Sandbox
 from tests.support.servers.mysql import MySqlServer
 from tests.support.servers.process import ServerProcess
 
+pytestmark = pytest.mark.long
+
 REGISTERED = "is registered with the coordinator"
 
 

@@ -12,6 +12,8 @@ from tests.support.sandbox import Sandbox
 from tests.support.waiting import wait_until
 from tests.system.docs.quick_start import SET_UP
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.curl
 def test_http_initiators_page_commands_print_shown_fields(sandbox: Sandbox) -> None:

@@ -19,6 +19,8 @@ from trypact.testing import Environment, assert_atomic
 
 from tests.system.docs.fragments import NAMES, fragments
 
+pytestmark = pytest.mark.long
+
 
 class Base(DeclarativeBase):
     pass

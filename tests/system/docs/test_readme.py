@@ -17,7 +17,12 @@ from tests.system.docs.quick_start import (
     QuickStart,
 )
 
-pytestmark = [pytest.mark.curl, pytest.mark.sqlite3, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.curl,
+    pytest.mark.sqlite3,
+    pytest.mark.timeout(300),
+]
 
 # Ends a participant when its fence has committed a number of calls, before it answers the last.
 EXIT_AFTER_CALLS = """

@@ -15,6 +15,8 @@ from trypact.v1 import (
 from tests.support.repository import ROOT, files
 from tests.support.sdk_reference import documented_modules
 
+pytestmark = pytest.mark.long
+
 REFERENCE = ROOT / "docs/reference"
 # An empty package, the stubs, and the modules that Django finds by their names.
 WITHOUT_PAGE = re.compile(r"trypact\.(contrib|v1|django\.(apps|models|migrations.*|management.*))")

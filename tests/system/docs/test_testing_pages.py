@@ -8,6 +8,8 @@ import pytest
 from tests.support.pages import Block, sections
 from tests.support.sandbox import Sandbox
 
+pytestmark = pytest.mark.processes
+
 CONFORMANCE_PAGE = "docs/how-to/test-your-participant.md"
 
 

@@ -12,6 +12,8 @@ from tests.support.servers.programs import require
 from tests.support.waiting import wait_until
 from tests.system.docs.quick_start import FIRST_ORDER, SET_UP, QuickStart
 
+pytestmark = pytest.mark.long
+
 PAGE = sections("docs/how-to/troubleshooting.md")
 
 

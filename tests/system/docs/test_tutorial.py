@@ -9,6 +9,8 @@ from tests.support.pages import Block, sections
 from tests.support.repository import ROOT
 from tests.support.tutorials import check_commands
 
+pytestmark = pytest.mark.processes
+
 # Starlette warns about the httpx of this repository; the example installs httpx2.
 WITH_HTTPX = {"PYTEST_ADDOPTS": "-W 'ignore:Using `httpx`'"}
 

@@ -18,6 +18,8 @@ from tests.system.examples.after_checkout import (
     buy_during_kills,
 )
 
+pytestmark = pytest.mark.long
+
 GUIDE = sections("docs/how-to/after-the-checkout.md")
 CAPTURE = "    payments.capture(effect, call.result_of(SHIP))\n"
 CAPTURE_THAT_REFUSES_AFTER_AN_ERROR = f"""\

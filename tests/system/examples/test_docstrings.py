@@ -46,6 +46,8 @@ from tests.system.examples.terminal import (
 )
 from tests.tiers import MARKERS
 
+pytestmark = pytest.mark.long
+
 # Address in the examples -> the fixture with the real address.
 SERVERS = {
     "127.0.0.1:7000": "coordinator",

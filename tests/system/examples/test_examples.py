@@ -8,6 +8,8 @@ import pytest
 from tests.support.sessions import EXAMPLES, Step, documented_session, programs, session
 from tests.system.examples.terminal import Terminal, program_case
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("program", [program_case(name) for name in programs()])
 @pytest.mark.curl

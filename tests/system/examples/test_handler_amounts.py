@@ -23,6 +23,8 @@ from tests.support.repository import ROOT
 from tests.support.servers.mongodb import ReplicaSet
 from tests.support.servers.redis import RedisServer
 
+pytestmark = pytest.mark.processes
+
 VALID = "2"
 AMOUNTS = ("-5", "0.4", "1.5", '"2"', '"NaN"', "true", "null", "[2]", VALID)
 

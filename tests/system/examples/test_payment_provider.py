@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.repository import ROOT
 
+pytestmark = pytest.mark.long
+
 ORDER = {"cents": 1200, "metadata": {"xid": "order-1"}}
 KEY = {"Idempotency-Key": "order-1/pay"}
 

@@ -36,6 +36,8 @@ from tests.system.examples.released import (
 from tests.system.examples.released_services import SERVICES, Example, with_built_jar, with_ending
 from tests.system.examples.terminal import CommandFailed, Terminal, program_case
 
+pytestmark = pytest.mark.long
+
 RELEASED_SERVICES = [name for name in SERVICES if SERVICES[name].is_among(RELEASED_FILES)]
 # These always import the installed SDK.
 IN_PYTHON = ("after-checkout", "file", "fastapi", "python-payment", "stripe-checkout")

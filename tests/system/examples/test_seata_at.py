@@ -15,6 +15,8 @@ from tests.support.sandbox import Sandbox
 from tests.support.servers.process import free_address
 from tests.support.waiting import SECONDS_MAX, wait_until
 
+pytestmark = pytest.mark.processes
+
 # As in the samples, each column may be null, and `user_id` is not unique.
 ID = "id int AUTO_INCREMENT PRIMARY KEY"
 TABLES = (

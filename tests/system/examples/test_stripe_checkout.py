@@ -31,6 +31,8 @@ from tests.system.examples.stripe_stand_in import (
     serving,
 )
 
+pytestmark = pytest.mark.long
+
 EXAMPLE = ROOT / "examples" / "stripe_checkout"
 MODULES = ("stripe_shop", "stripe_step", "stripe_app")
 KEY, SECRET = "sk_test_1", "whsec_1"

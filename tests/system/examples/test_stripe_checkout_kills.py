@@ -27,6 +27,8 @@ from tests.support.servers.process import (
 from tests.support.waiting import SECONDS_MAX, block_for, wait_until
 from tests.system.examples.stripe_stand_in import SESSIONS, Object, Stripe, serving
 
+pytestmark = pytest.mark.soak
+
 SECRET, CENTS = "whsec_1", 1200
 BUYERS, ROUNDS = 3, 3
 

@@ -24,6 +24,8 @@ from tests.support.harness import run_harness
 from tests.support.hostile_requests import ALL, HOSTILE, find_faults, paths_of
 from tests.support.shop.payment_sandbox import PaymentSandbox
 
+pytestmark = pytest.mark.long
+
 OWN = ("127.0.0.1", "10.1.2.3:7080", "[::1]:80", "localhost:1", "LOCALHOST.", "own.example:443")
 INTERNAL = ("coordinator:7080", "trypact.shop.svc", "trypact-0.trypact.shop.svc.cluster.local")
 FOREIGN = (

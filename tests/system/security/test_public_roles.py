@@ -31,6 +31,8 @@ from tests.system.security.supabase import (
     script,
 )
 
+pytestmark = pytest.mark.postgres
+
 UPGRADES = [script, create_tables, psycopg_fence, django_migrations, coordinator, journal_migrate]
 
 

@@ -37,6 +37,8 @@ from tests.system.security.supabase import (
     with_engine,
 )
 
+pytestmark = pytest.mark.postgres
+
 # The statement in a refusal. The role `billing` has all privileges, but owns no table.
 REMEDY = r"as owner, run: (REVOKE [^;]+;(?: REVOKE [^;]+;)*)"
 

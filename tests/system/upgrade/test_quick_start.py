@@ -11,7 +11,12 @@ from tests.support.sandbox import Sandbox
 from tests.system.docs.quick_start import QuickStart
 from tests.system.upgrade.last_release import environment_of
 
-pytestmark = [pytest.mark.curl, pytest.mark.sqlite3, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.curl,
+    pytest.mark.sqlite3,
+    pytest.mark.timeout(300),
+]
 
 
 @pytest.fixture

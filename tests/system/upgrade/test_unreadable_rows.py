@@ -23,6 +23,8 @@ from tests.support.servers.sql import execute
 from tests.support.waiting import until
 from tests.system.upgrade.last_release import run_command
 
+pytestmark = pytest.mark.long
+
 REMEDY = "is written in format 99, .* Use the version that wrote it"
 # The journal has each of these transactions twice: as "newer-NAME", and as "readable-NAME".
 NAMES = ("in-flight", "due", "closed", "outcome")

@@ -76,7 +76,7 @@ from tests.support.servers.proxy import Cut
 from tests.support.servers.sql import execute as execute_on_journal
 from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = [pytest.mark.shares_processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+pytestmark = [pytest.mark.long, pytest.mark.shares_processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
 # Fixtures.
 library = participant_scenarios.library

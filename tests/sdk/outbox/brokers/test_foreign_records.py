@@ -19,7 +19,7 @@ from trypact.outbox import Message, RabbitSubscription, Record
 from tests.sdk.outbox.brokers.destinations import BROKERS, TOPIC, WAIT_S_MAX, Broker
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.parametrize("destination", BROKERS, indirect=True)
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("destination", BROKERS, indirect=True)]
 
 # (body, headers)
 READABLE: list[tuple[bytes | None, dict[str, bytes]]] = [

@@ -28,6 +28,8 @@ from tests.sdk.outbox.brokers.destinations import (
     Broker,
 )
 
+pytestmark = pytest.mark.long
+
 on_brokers = pytest.mark.parametrize("destination", BROKERS, indirect=True)
 HOUR_S = 3_600.0
 

@@ -30,6 +30,8 @@ from tests.sdk.outbox.brokers.destinations import (
     publish_until_delivered,
 )
 
+pytestmark = pytest.mark.long
+
 
 async def test_publisher_preserves_every_field_of_a_message(destination: Destination) -> None:
     message = Message(

@@ -14,6 +14,8 @@ from tests.support.calls import run_call
 from tests.support.django_stock import add_database
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.postgres
+
 
 def test_handler_returns_its_connection_and_names_the_remedy_when_views_hold_the_pool(
     postgres_url: str,

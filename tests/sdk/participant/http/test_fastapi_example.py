@@ -12,6 +12,8 @@ from tests.support.language_services import Service, run_tool
 from tests.support.servers.process import BIN, free_port, start_coordinator
 from tests.support.sessions import EXAMPLES
 
+pytestmark = pytest.mark.processes
+
 EXAMPLE = EXAMPLES / "fastapi_participant.py"
 COMMAND = (sys.executable, EXAMPLE)
 

@@ -28,6 +28,8 @@ from tests.support.servers.process import (
 )
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.processes
+
 IMPORT = "from tests.sdk.participant.http.order_services import *\n"
 FLASK = "app = flask_shop()"
 DJANGO = "from django.core.{0} import get_{0}_application as get\ndjango_shop()\napp = get()"

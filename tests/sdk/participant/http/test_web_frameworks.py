@@ -28,6 +28,8 @@ from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, ServerProcess
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.processes
+
 SERVERS = ("fastapi", "flask", "django-wsgi", "django-asgi")
 HANDLERS = ("sync", "async")
 FAILED = {"error": "handler_failed"}
