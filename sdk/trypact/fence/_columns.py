@@ -17,6 +17,7 @@ is a JSON object as text, or NULL if the row has none of them:
     skipped_from         the status before an operator's skip
     generated            the values that decoding the payload has generated, as a JSON text
     key_prefix           precedes the idempotency keys of an external step
+    identified_at        only in the row with the fence's id: the instant of that id's creation
     required             the names of the details that a reader must know
 
 A reader keeps the details that it does not know, and writes them back. If `required` names one of
@@ -154,6 +155,16 @@ def decode_row(
         key_prefix=found.get("key_prefix", ""),
         unknown_details="" if _KNOWN.issuperset(found) else _unknown_details(found),
     )
+
+
+def id_details(now_us: int) -> str:
+    """Return the details of the row in which a new fence id is stored now."""
+    return _to_json({"identified_at": now_us})
+
+
+def identified_at(details: str | None) -> int:
+    """Return the instant of `id_details`; 0 for an id of 0.9.0 or earlier."""
+    return int(json.loads(details or "{}").get("identified_at", 0))
 
 
 def _counter_record(found: dict[str, Any]) -> CounterRecord | None:

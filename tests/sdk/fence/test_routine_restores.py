@@ -5,12 +5,14 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
+from trypact._clock import now_us
+from trypact.fence._columns import identified_at
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
 from trypact_coordinator.transport import http_wire
 
 from tests.sdk.fence.stock import server_of
-from tests.support.routines import SERVERS, DatabaseError, Session, installed
+from tests.support.routines import SERVERS, DatabaseError, Session, body, installed
 
 pytestmark = pytest.mark.long
 
@@ -86,3 +88,21 @@ def test_routines_run_only_the_calls_that_name_their_fence(session: Session) -> 
     assert "no Try to cancel" in answer(Operation.CANCEL, own)["refused"]
     assert "ok" in answer(Operation.TRY, own)
     assert "ok" in answer(Operation.CANCEL, own)
+
+
+def test_routines_store_when_the_fence_has_received_its_id(session: Session) -> None:
+    def identify() -> tuple[int, int]:
+        session.answer(body("try", fence_id="?"))
+        (row,) = session.execute("SELECT details, created_at FROM trypact_fence WHERE xid = ''")
+        return identified_at(row[0]), row[1]
+
+    first = identify()
+    assert identify() == first
+    session.execute("UPDATE trypact_fence SET reason = '' WHERE xid = ''")
+    session.commit()
+    before = now_us()
+
+    instant, created_at = identify()
+
+    assert 0 < first[0] < before <= instant <= now_us()
+    assert created_at == 0

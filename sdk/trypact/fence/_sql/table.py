@@ -35,8 +35,8 @@ from trypact.fence._inspection import CHECKED
 from trypact.fence._rules import Status
 
 # The `updated_at` of this row is the latest cutoff of a cleanup that has deleted rows, and its
-# `reason` is the fence's id, which was created at `created_at` unless that is 0. No transaction has
-# its xid, and scans begin after it.
+# `reason` is the fence's id, whose details are replaced together with it. No transaction has its
+# xid, and scans begin after it.
 MARKER_XID = ""
 _MARKER = FenceRow(MARKER_XID, "", "", "", str(Status.CANCELLED), b"", "", 0, 0, 0)
 
@@ -104,8 +104,8 @@ class Statements:
         empty: ColumnElement[str] = literal_column("''")
         is_marker = columns.xid == empty, columns.branch_id == empty
         self.select_id = select(columns.reason).where(*is_marker)
-        self.select_identified_at = select(columns.created_at).where(*is_marker)
-        self.set_id = _update(table, (*by_key, columns.reason == empty), "reason", "created_at")
+        self.select_id_details = select(columns.details).where(*is_marker)
+        self.set_id = _update(table, (*by_key, columns.reason == empty), "reason", "details")
         self._define_inspection(table)
 
     def _define_cleanup(self, table: Table) -> None:
