@@ -4,20 +4,34 @@ The coordinator's package is imported at the first use, because it needs the ext
 """
 
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 lazy from trypact_coordinator.core.errors import CannotListen, CoordinatorError, JournalMoved
-lazy from trypact_coordinator.embedded.coordinator import EmbeddedCoordinator
+lazy from trypact_coordinator.embedded.coordinator import EmbeddedCoordinator, import_all
+lazy from trypact_coordinator.embedded.journal_place import Place, place_beside_fence
 
-from trypact._client.routes import Embedded
 from trypact._optional_imports import requires_extra
 from trypact.errors import EndpointTaken, InvalidRequest
+
+__all__ = [
+    "EmbeddedCoordinator",
+    "Place",
+    "embedded_coordinator",
+    "import_coordinator",
+    "place_beside_fence",
+]
+
+
+def import_coordinator(journal: str) -> None:
+    """Import all that a coordinator needs. Its start reports a missing library or a wrong URL."""
+    with suppress(ImportError):
+        import_all(journal)
 
 
 @asynccontextmanager
 async def embedded_coordinator(
     journal: str, address: str, participants: Iterable[str]
-) -> AsyncIterator[Embedded]:
+) -> AsyncIterator[EmbeddedCoordinator]:
     """Run the coordinator of a web worker during the block.
 
     Raises EndpointTaken, InvalidRequest, or ModuleNotFoundError without the extra.

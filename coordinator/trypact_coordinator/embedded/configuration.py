@@ -20,16 +20,11 @@ _ONLY_FOR_SERVERS = ("listen", "http_listen", "console_listen", "advertise", "ow
 log = Logger(__name__)
 
 
-def embedded_settings(journal: str, address: str, application: Application) -> Settings:
-    """Read the variables and the file of `trypact serve`. Raises CoordinatorError.
-
-    Args:
-        journal: the journal's URL.
-        address: the loopback address that all workers share.
-        application: its participants.
-    """
+def embedded_settings(journal: str, application: Application) -> Settings:
+    """Read the variables and the file of `trypact serve`. Raises CoordinatorError."""
     # A journal in memory would give each worker another one.
     database_of(journal)
+    address = application.address
     host, port = split_address(address)
     if not (port and is_loopback(address, host)):
         raise BadSetting(

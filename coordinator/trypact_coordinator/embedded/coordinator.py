@@ -8,22 +8,28 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from importlib import import_module
 from typing import NamedTuple
 
 import grpc.aio
 from google.protobuf.message import Message
+from trypact._protocol.admin_socket import socket_path
 from trypact._protocol.channels import OpenStream
 from trypact._protocol.metadata import Metadata
 
 from trypact_coordinator import bootstrap
 from trypact_coordinator.core.errors import CoordinatorError, JournalLocked, JournalUnavailable
 from trypact_coordinator.embedded.configuration import embedded_settings
+from trypact_coordinator.embedded.forks import Held, kept_from_children
 from trypact_coordinator.embedded.local_requests import LocalCall, LocalRequests, Reply
-from trypact_coordinator.journal.sqlite.connection import take_lock
+from trypact_coordinator.journal import open_journal
+from trypact_coordinator.journal.sqlite.connection import lock_path, take_lock
 from trypact_coordinator.journal.url import is_clustered, sqlite_path
 from trypact_coordinator.logs import Logger, through_logging
 from trypact_coordinator.runtime.settings import Application
+from trypact_coordinator.server.admin_socket import lock_files
 from trypact_coordinator.server.shared_address import has_journal
 from trypact_coordinator.settings import Settings
 
@@ -35,6 +41,13 @@ _LOCK_RETRY_S = 0.1
 _HOLDER_WAIT_S = 5.0
 
 log = Logger(__name__)
+
+
+def import_all(journal: str) -> None:
+    """Import the modules that a start would import. Raises ImportError."""
+    with suppress(CoordinatorError):
+        open_journal(journal)
+    import_module("uvloop")
 
 
 class _Term(NamedTuple):
@@ -61,10 +74,12 @@ class EmbeddedCoordinator:
         self.problem = "the embedded coordinator has not started"
         self._journal = journal
         self._address = address
-        self._application = Application(frozenset(participants), self.endpoints)
+        self._application = Application(frozenset(participants), self.endpoints, address)
         self._term: _Term | None = None
         self._last_error = ""
         self._started: Future[None] = Future()
+        self._stopping: Future[None] = Future()
+        self._stopped: Future[None] = Future()
 
     @property
     def own_address(self) -> str:
@@ -96,37 +111,58 @@ class EmbeddedCoordinator:
         The block also begins if the journal is locked or unavailable, because gunicorn stops all
         workers when one of them fails to start. Raises CoordinatorError for any other problem.
         """
-        stopping: Future[None] = Future()
-        stopped: Future[None] = Future()
 
         def run(settings: Settings) -> None:
             try:
-                bootstrap.run(self._serve(settings, stopping))
+                bootstrap.run(self._serve(settings))
             except BaseException as error:
                 if self._started.done():
                     raise
                 self._started.set_exception(error)
             finally:
-                stopped.set_result(None)
+                self._stopped.set_result(None)
 
         with through_logging():
-            settings = embedded_settings(self._journal, self._address, self._application)
-            threading.Thread(
-                target=run, args=(settings,), name="trypact-coordinator", daemon=True
-            ).start()
-            try:
-                await asyncio.shield(asyncio.wrap_future(self._started))
-                yield
-            finally:
-                stopping.set_result(None)
-                await asyncio.shield(asyncio.wrap_future(stopped))
+            settings = embedded_settings(self._journal, self._application)
+            with kept_from_children(partial(self._held, settings)):
+                threading.Thread(
+                    target=run, args=(settings,), name="trypact-coordinator", daemon=True
+                ).start()
+                try:
+                    await asyncio.shield(asyncio.wrap_future(self._started))
+                    yield
+                finally:
+                    await self._stop()
 
-    async def _serve(self, settings: Settings, stopping: Future[None]) -> None:
+    async def give_up(self, problem: str) -> None:
+        """Stop before the end of `running`, and fail each further request with a problem."""
+        await self._stop()
+        self.problem = problem
+
+    async def _stop(self) -> None:
+        if not self._stopping.done():
+            self._stopping.set_result(None)
+        await asyncio.shield(asyncio.wrap_future(self._stopped))
+
+    def _held(self, settings: Settings) -> Held:
+        """Include the participants' ports, where the calls of other workers would hang."""
+        addresses = [self._address, *self.endpoints]
+        if term := self._term:
+            addresses.append(term.running.address)
+        ports = [int(port) for each in addresses if (port := each.rpartition(":")[2]).isdecimal()]
+        paths = list(lock_files(self._address, settings.admin_socket))
+        if admin_socket := socket_path(settings.admin_socket, ports[0]):
+            paths.append(admin_socket)
+        if not is_clustered(self._journal):
+            paths.append(lock_path(sqlite_path(self._journal)))
+        return Held(paths, ports)
+
+    async def _serve(self, settings: Settings) -> None:
         """Begin a new term after each failure, because no supervisor restarts a thread."""
         # gRPC would otherwise join its poller thread whenever the last channel of the process is
         # freed, which sometimes never returns: https://github.com/grpc/grpc/pull/40989.
         grpc.aio.init_grpc_aio()  # type: ignore[attr-defined]
-        loop, stop = asyncio.get_running_loop(), asyncio.wrap_future(stopping)
+        loop, stop = asyncio.get_running_loop(), asyncio.wrap_future(self._stopping)
         start_by = loop.time() + _HOLDER_WAIT_S
         unreachable: Sequence[str] = ()
         async with bootstrap.open_process(settings) as process:

@@ -14,6 +14,8 @@ class Application(NamedTuple):
     # The addresses of the instances in this process, each with an `OpenStream`. Another thread adds
     # and removes them. They get each first call, so that a deploy does not mix two releases.
     endpoints: Mapping[str, Any]
+    # The loopback address that its workers share.
+    address: str
 
 
 class RuntimeSettings(msgspec.Struct, frozen=True):

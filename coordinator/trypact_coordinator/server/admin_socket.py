@@ -7,9 +7,23 @@ authentication: the folder and the socket are accessible to their owner only.
 from pathlib import Path
 
 import grpc
-from trypact._protocol.admin_socket import is_private
+from trypact._protocol.admin_socket import is_private, socket_path
 
 from trypact_coordinator.core.errors import CannotListen
+from trypact_coordinator.server.listen_address import split_address
+
+
+def file_of_address(address: str, suffix: str) -> Path:
+    """Return the path of a file that all processes with a shared address use."""
+    default_socket = socket_path("", split_address(address)[1])
+    assert default_socket is not None  # noqa: S101
+    return default_socket.with_suffix(suffix)
+
+
+def lock_files(address: str, admin_socket: str) -> tuple[Path, Path]:
+    """Return the locks of a shared address and of the administrator's socket."""
+    socket = socket_path(admin_socket, split_address(address)[1])
+    return file_of_address(address, ".lock"), Path(f"{socket}.lock")
 
 
 def create_private_folder(folder: Path) -> None:

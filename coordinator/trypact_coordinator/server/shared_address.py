@@ -23,7 +23,7 @@ from trypact._security.urls import hide_secrets
 from trypact_coordinator.core.errors import CannotListen
 from trypact_coordinator.journal.url import sqlite_path
 from trypact_coordinator.logs import Logger
-from trypact_coordinator.server.admin_socket import create_private_folder
+from trypact_coordinator.server.admin_socket import create_private_folder, lock_files
 from trypact_coordinator.server.grpc_server import JOURNAL, Server
 from trypact_coordinator.server.listen_address import is_shareable, split_address
 
@@ -128,12 +128,9 @@ class SharedAddress:
         self._server = server
         self._address = address
         self._host, self._port = split_address(address)
-        default_socket = socket_path("", self._port)
-        assert default_socket is not None  # noqa: S101
-        self._turn = _FileLock(default_socket.with_suffix(".lock"))
+        self._turn, self._socket_lock = map(_FileLock, lock_files(address, admin_socket))
         # None once this server listens there, or if the socket is disabled.
         self._awaited_socket = socket_path(admin_socket, self._port)
-        self._socket_lock = _FileLock(Path(f"{self._awaited_socket}.lock"))
         self._is_listening = False
 
     async def start(self, *, is_embedded: bool) -> None:

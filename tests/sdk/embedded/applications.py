@@ -14,6 +14,7 @@ from trypact.outbox import Outbox
 from tests.sdk.embedded import shop
 
 RELEASE = os.environ["RELEASE"]
+RATE = float(os.environ.get("RATE", "0"))
 PROVIDER = shop.engine_of(os.environ["PROVIDER_URL"])
 
 # Django imports mysqlclient; PyMySQL has the same interface.
@@ -33,7 +34,7 @@ TRYPACT = {
 
 def _arguments() -> dict[str, Any]:
     fence, outbox = SqlAlchemyFence(shop.engine_of(os.environ["DATABASE_URL"])), Outbox()
-    participants = shop.participants(fence, outbox, PROVIDER, RELEASE)
+    participants = shop.participants(fence, outbox, PROVIDER, RELEASE, RATE)
     return {"participants": participants, "journal": os.environ["JOURNAL_URL"], "outbox": outbox}
 
 

@@ -28,6 +28,11 @@ from tests.support.servers.process import (
 from tests.support.waiting import until
 
 APPLICATIONS = "tests.sdk.embedded.applications"
+UVICORN = "uvicorn --port {port} --no-access-log --timeout-worker-healthcheck 120 --factory"
+GUNICORN = "gunicorn --bind 127.0.0.1:{port} --timeout 120 -c python:trypact.contrib.gunicorn"
+FASTAPI = f"{UVICORN} {APPLICATIONS}:fastapi_app"
+FLASK = f"{GUNICORN} {APPLICATIONS}:flask_app()"
+DJANGO = f"{GUNICORN} django.core.wsgi:get_wsgi_application()"
 # Several workers that start together on a busy machine need longer than a single process.
 START_S_MAX = 90
 

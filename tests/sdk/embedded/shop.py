@@ -4,7 +4,10 @@ Each release is correct alone, but keeps its reservations under another name. Th
 database of its own, with one payment for each idempotency key.
 """
 
+import os
 import re
+import signal
+import time
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +21,8 @@ from trypact.outbox import Outbox
 LOG = "CREATE TABLE log (xid varchar(99), account varchar(99), amount int)"
 ORDERS = "CREATE TABLE orders (xid varchar(99) PRIMARY KEY, state varchar(99))"
 PAYMENTS = "CREATE TABLE payments (id varchar(200) PRIMARY KEY, xid text, status text)"
+# The times at which a provider with a rate limit has received its requests.
+REQUESTS = "CREATE TABLE requests (at double precision)"
 BOOK = "INSERT INTO log VALUES (:xid, :account, :amount)"
 
 
@@ -45,7 +50,7 @@ def run(db: Any, sql: str, **values: object) -> None:
 
 
 def participants(
-    fence: Any, outbox: Outbox, provider: Engine, release: str = "1"
+    fence: Any, outbox: Outbox, provider: Engine, release: str = "1", rate: float = 0
 ) -> list[trypact.Participant]:
     shop = trypact.Participant("shop", fence=fence)
     payments = trypact.Participant("payments", fence=ExternalFence(fence))
@@ -72,11 +77,15 @@ def participants(
     def mail(call, db):
         run(db, BOOK, xid=call.request["xid"], account="mail", amount=1)
 
-    @payments.saga("pay", request=Order)
+    limit = trypact.RateLimit("provider", per_second=rate) if rate else None
+
+    @payments.saga("pay", request=Order, rate_limit=limit)
     class Pay:
         def try_(self, call, effect):
             first = "paid" if call.request.has_card else "open"
             with provider.begin() as db:
+                if limit:
+                    run(db, "INSERT INTO requests VALUES (:at)", at=time.monotonic())
                 insert = "INSERT INTO payments VALUES (:id, :xid, :first) ON CONFLICT DO NOTHING"
                 run(db, insert, id=effect.branch, xid=call.xid, first=first)
                 query = text("SELECT status FROM payments WHERE id = :id")
@@ -104,6 +113,8 @@ def serve(client: trypact.SyncClient, verb: str, xid: str) -> str:
     if verb == "webhook":
         client.wake(xid, "pay")
         return "woken"
+    if verb == "fork":
+        return _fork_idle_child()
     try:
         outcome = client.execute(
             "order",
@@ -115,6 +126,14 @@ def serve(client: trypact.SyncClient, verb: str, xid: str) -> str:
     except errors.TransactionCancelled:
         return "cancelled"
     return "paid" if outcome.confirmed else "unpaid"
+
+
+def _fork_idle_child() -> str:
+    """Start a process that outlives its parent, as one of `multiprocessing` can."""
+    if not (child := os.fork()):
+        while True:
+            signal.pause()
+    return str(child)
 
 
 class Books:
@@ -130,6 +149,7 @@ class Books:
             Outbox().create_tables(db)
         with self.provider.begin() as db:
             run(db, PAYMENTS)
+            run(db, REQUESTS)
 
     def close(self) -> None:
         self.engine.dispose()
@@ -145,6 +165,9 @@ class Books:
 
     def orders(self) -> dict[str, str]:
         return dict(_rows(self.engine, "SELECT xid, state FROM orders"))
+
+    def request_times(self) -> list[float]:
+        return [at for (at,) in _rows(self.provider, "SELECT at FROM requests ORDER BY at")]
 
     def releases_of(self, xid: str) -> set[str]:
         rows = _rows(self.engine, "SELECT xid, account FROM log WHERE account LIKE 'held%'")

@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import resource
+import shutil
 import signal
 import socket
 import threading
@@ -28,9 +29,10 @@ from trypact.fence import SqlAlchemyFence
 from trypact_coordinator import bootstrap
 from trypact_coordinator.core.errors import CannotListen
 from trypact_coordinator.embedded import coordinator as embedded
+from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal.sqlite import journal as sqlite_journal
 from trypact_coordinator.server import shared_address
-from trypact_coordinator.server.admin import coordinator_status, other_machines
+from trypact_coordinator.server.admin import other_machines
 from trypact_coordinator.server.listen_address import is_shared
 from trypact_coordinator.settings import OFF, Settings
 from trypact_coordinator.transport.grpc import ParticipantConnection
@@ -432,10 +434,39 @@ async def test_new_journal_raises_the_alarm_only_beside_open_branches_of_the_sam
     journal.dispose()
 
 
+@pytest.mark.usefixtures("quick_terms")
+async def test_restored_journal_raises_the_alarm(site: Site, tmp_path: Path) -> None:
+    async def buy(xid: str) -> None:
+        async with site.worker() as pact:
+            await view(pact, "buy", xid)
+            await until(lambda: not site.books.differences())
+
+    async def has_alarm() -> bool:
+        return "The journal has lost history" in await findings(site)
+
+    await buy("1")
+    # With the lock file, so that only the fences show the loss.
+    backup = [shutil.copy(tmp_path / f"site/journal.db{end}", tmp_path) for end in ("", ".lock")]
+    await buy("2")
+    for file in backup:
+        shutil.copy(file, tmp_path / "site")
+
+    async with site.worker():
+        await until(has_alarm, period_s=0.1)
+
+
 async def test_coordinator_of_another_machine_becomes_a_finding_when_it_stays(
     cluster: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(coordinator_status, "INTERVAL_S", 0.05)
+    monkeypatch.setattr(other_machines, "INTERVAL_S", 0.05)
+    overlaps = []
+
+    def extend_overlap(file: Path, now: int) -> float:
+        overlaps.append(extend(file, now))
+        return overlaps[-1]
+
+    extend = other_machines.extend_overlap
+    monkeypatch.setattr(other_machines, "extend_overlap", extend_overlap)
     # Nothing listens at its address on this machine.
     replica = Settings(
         journal=cluster.journal,
@@ -444,14 +475,52 @@ async def test_coordinator_of_another_machine_becomes_a_finding_when_it_stays(
         owner="replica",
         admin_socket=OFF,
     )
-    async with cluster.worker() as pact, cluster.other_coordinator(), bootstrap.running(replica):
-        assert await view(pact, "buy", "1") == "paid"
+    async with bootstrap.running(replica):
+        async with cluster.worker() as pact:
+            assert await view(pact, "buy", "1") == "paid"
+            await until(lambda: len(overlaps) >= 2)
+            assert "Another machine" not in await findings(cluster)
+        # The next worker must continue the measurement, because each may be recycled early.
+        monkeypatch.setattr(other_machines, "OVERLAP_S_MAX", overlaps[-1])
+        overlaps.clear()
+
+        async with cluster.worker():
+            await until(lambda: "another machine uses this journal" in caplog.text)
+            assert "uses the journal of this application: replica." in await findings(cluster)
+
+    assert overlaps[0] > other_machines.OVERLAP_S_MAX > 0
+
+
+def test_overlap_with_another_machine_begins_again_after_a_long_pause(runtime_folder: Path) -> None:
+    file = runtime_folder / "trypact" / "overlap"
+    seconds = (1000, 1030, 1060, 1091, 1092, 5)
+
+    lengths = [other_machines.extend_overlap(file, each * 1_000_000) for each in seconds]
+
+    assert lengths == [0, 30, 60, 0, 1, 0]
+
+
+@pytest.mark.soak
+async def test_killed_worker_is_not_taken_for_another_machine(
+    cluster: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(other_machines, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(other_machines, "OVERLAP_S_MAX", 0)
+    is_refused, refusals = other_machines.OtherMachines._is_refused, []
+
+    async def counting(*arguments) -> bool:
+        refusals.append(await is_refused(*arguments))
+        return refusals[-1]
+
+    monkeypatch.setattr(other_machines.OtherMachines, "_is_refused", counting)
+    # It has a lease, but neither a port nor heartbeats.
+    killed = open_journal(cluster.journal)
+    await killed.open("killed", free_address())
+
+    async with cluster.worker():
+        await until(lambda: sum(refusals) >= 3)
         assert "Another machine" not in await findings(cluster)
-
-        monkeypatch.setattr(other_machines, "OVERLAP_S_MAX", 0)
-
-        await until(lambda: caplog.text.count("another machine uses this journal") >= 2)
-        assert "uses the journal of this application: replica." in await findings(cluster)
+    await killed.close()
 
 
 @pytest.mark.soak

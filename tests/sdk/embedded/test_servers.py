@@ -10,9 +10,19 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from trypact_coordinator.server.shared_address import has_journal
 
-from tests.sdk.embedded.deployment import APPLICATIONS, START_S_MAX, Deployment
+from tests.sdk.embedded.deployment import (
+    APPLICATIONS,
+    DJANGO,
+    FASTAPI,
+    FLASK,
+    START_S_MAX,
+    UVICORN,
+    Deployment,
+)
 from tests.sdk.embedded.shop import Books
+from tests.support import cli
 from tests.support.marks import soak_except
 from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.process import free_address, free_port
@@ -20,11 +30,6 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
-UVICORN = "uvicorn --port {port} --no-access-log --timeout-worker-healthcheck 120 --factory"
-GUNICORN = "gunicorn --bind 127.0.0.1:{port} --timeout 120 -c python:trypact.contrib.gunicorn"
-FASTAPI = f"{UVICORN} {APPLICATIONS}:fastapi_app"
-FLASK = f"{GUNICORN} {APPLICATIONS}:flask_app()"
-DJANGO = f"{GUNICORN} django.core.wsgi:get_wsgi_application()"
 SERVERS = {
     "fastapi": FASTAPI,
     "flask": FLASK,
@@ -156,6 +161,38 @@ async def test_shop_on_sqlite_survives_kills_and_a_reload_by_sighup(deploy, work
 
 
 @pytest.mark.soak
+async def test_child_of_a_killed_worker_keeps_neither_the_journal_nor_the_address(deploy) -> None:
+    shop = deploy()
+    server = await shop.start(f"{FLASK} --preload")
+    unpaid = await shop.open_page()
+    child = int(await shop.click("fork", "none"))
+
+    os.kill(workers_of(server.output)[0], signal.SIGKILL)
+
+    await shop.pay(unpaid)
+    await shop.audit()
+    # A listener in the child would get every second connection.
+    for _ in range(12):
+        assert await has_journal(shop.address, shop.journal)
+    assert (await cli.run("token", "list", server=shop.address)).code == 0
+    os.kill(child, 0)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("command", [FLASK, DJANGO], ids=["flask", "django"])
+async def test_preloaded_worker_imports_no_part_of_the_coordinator(
+    on_postgres: Deployment, command: str
+) -> None:
+    server = await on_postgres.start(f"{command} --preload", PYTHONPROFILEIMPORTTIME="1")
+
+    in_master, _, in_worker = server.output.partition("Booting worker")
+    late = set(re.findall(r"(?m)^import time:.*\| +(\S+)$", in_worker))
+    assert "trypact_coordinator.bootstrap" in in_master
+    assert len([each for each in late if each.startswith("trypact")]) <= 5, late
+    assert not late & {"uvloop", "structlog", "msgspec", "psycopg", "grpc"}
+
+
+@pytest.mark.soak
 async def test_uvicorn_reloads_under_load(deploy, tmp_path: Path) -> None:
     shop = deploy()
     (code := tmp_path / "code").mkdir()
@@ -213,6 +250,43 @@ async def test_recycled_workers_fail_no_request(on_postgres: Deployment) -> None
 
 
 @pytest.mark.soak
+async def test_eight_recycled_workers_keep_a_providers_rate_and_pause(
+    on_postgres: Deployment,
+) -> None:
+    shop, rate = on_postgres, 4
+    server = await shop.start(f"{FLASK} --workers 8 {RECYCLING}", RATE=str(rate))
+
+    async def recycle_workers() -> None:
+        goal = len(workers_of(server.output)) + 8
+        while len(workers_of(server.output)) < goal:
+            await shop.click("webhook", "none")
+
+    async def limit(*arguments: str) -> None:
+        async def is_set() -> bool:
+            command = ("participant", "limit", "payments", *arguments)
+            return (await cli.run(*command, server=shop.address)).code == 0
+
+        await until(is_set, period_s=0.1)
+
+    async with shop.load(with_pages=False):
+        await recycle_workers()
+        await shop.serve_orders(40)
+    times = shop.books.request_times()
+    unpaid = await shop.open_page()
+    await limit("0", "--reason", "maintenance")
+    await recycle_workers()
+    before = shop.books.request_times()
+    await shop.pay(unpaid)
+    await recycle_workers()
+
+    assert shop.books.request_times() == before
+    # A delay on the way can bring the first request closer to the others.
+    assert len(times) <= rate * (times[-1] - times[0] + 2)
+    await limit("--reset")
+    await shop.audit()
+
+
+@pytest.mark.soak
 @pytest.mark.postgres
 async def test_worker_that_starts_during_an_outage_does_not_stop_gunicorn(deploy) -> None:
     journals = PostgresServer()
@@ -235,7 +309,7 @@ async def test_worker_that_starts_during_an_outage_does_not_stop_gunicorn(deploy
 @pytest.mark.soak
 async def test_rolling_deploy_keeps_each_branch_in_one_release(on_postgres: Deployment) -> None:
     shop = on_postgres
-    command = f"{FLASK} --preload --threads 4 --workers 2"
+    command = f"{FLASK} --preload --threads 4 --workers 4"
     old = await shop.start(command)
 
     async with shop.load(with_pages=False):
@@ -260,7 +334,7 @@ async def test_move_to_a_server_fails_no_request(on_postgres: Deployment, worker
     while ports[2] != ports[0] + 2:
         ports = [*ports[1:], free_port()]
     shop.address = f"127.0.0.1:{ports[0]}"
-    command = f"{FLASK} --preload --threads 4 --workers 2"
+    command = f"{FLASK} --preload --threads 4 --workers 4"
     old = await shop.start(command)
     unpaid = [await shop.open_page() for _ in range(8)]
 
@@ -279,3 +353,20 @@ async def test_move_to_a_server_fails_no_request(on_postgres: Deployment, worker
     await shop.audit()
     assert set(shop.statuses) == {200}
     assert await shop.coordinators() == workers
+
+
+@pytest.mark.soak
+async def test_move_from_sqlite_to_a_server_keeps_unpaid_orders(deploy) -> None:
+    shop = deploy()
+    old = await shop.start(FLASK)
+    unpaid = await shop.open_page()
+
+    await shop.stop(old)
+    options = f"--listen {shop.address} --journal {shop.journal}"
+    server = shop.run(f"trypact_coordinator.cli serve {options}")
+    await asyncio.to_thread(server.wait_for, f"listening on {shop.address}")
+    await shop.start(FLASK, JOURNAL_URL="")
+
+    await shop.pay(unpaid)
+    await shop.buy()
+    await shop.audit()

@@ -1,0 +1,76 @@
+"""Describes the journal's database, so that a participant can recognise it as its own.
+
+A restore of a database with both the journal and a fence rewinds them together with the order
+numbers. New orders then get the xids of lost ones, whose payments the provider replays, and no
+check can find the loss. URLs cannot show this setup, because a database has many names and proxies.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Any, NamedTuple
+
+from trypact_coordinator.journal.sqlite.connection import connect_to_read, mapped_errors
+from trypact_coordinator.journal.url import database_of, sqlite_path
+lazy from trypact_coordinator.journal.mysql.database import MysqlDatabase
+lazy from trypact_coordinator.journal.postgres.database import PostgresDatabase
+
+
+class _Queries(NamedTuple):
+    # SQLAlchemy's names.
+    dialects: tuple[str, ...]
+    # Has a row if any table may be a fence's, whose name the application can choose.
+    fences: str
+    # Has the same row in all sessions of a database, and another one in each copy of it.
+    place: str
+
+
+_QUERIES = {
+    "sqlite": _Queries(
+        ("sqlite",),
+        "SELECT 1 FROM sqlite_schema WHERE instr(sql, 'not_after') LIMIT 1",
+        "SELECT file FROM pragma_database_list WHERE name = 'main'",
+    ),
+    "postgres": _Queries(
+        ("postgresql",),
+        "SELECT 1 FROM pg_attribute WHERE attname = 'not_after' LIMIT 1",
+        "SELECT concat(extract(epoch FROM pg_postmaster_start_time()), ' ', current_database())",
+    ),
+    "mysql": _Queries(
+        ("mysql", "mariadb"),
+        "SELECT 1 FROM information_schema.columns"
+        " WHERE table_schema = database() AND column_name = 'not_after' LIMIT 1",
+        "SELECT sha2(concat_ws(' ', hex(@@hostname), @@port, hex(database())), 256)",
+    ),
+}
+
+
+class Place(NamedTuple):
+    """A database is the journal's if it has such a dialect, and answers the query like this."""
+
+    dialects: tuple[str, ...]
+    query: str
+    answer: str
+
+
+async def place_beside_fence(url: str) -> Place | None:
+    """Describe the journal's database; None if it has no fence. Raises JournalUnavailable.
+
+    A usual journal is alone in its database, so no participant needs to connect to its tenants.
+    """
+    kind = database_of(url)
+    queries = _QUERIES[kind]
+    if kind == "sqlite":
+        fences, place = await asyncio.to_thread(_read_file, url, queries)
+    else:
+        database = PostgresDatabase(url) if kind == "postgres" else MysqlDatabase(url)
+        async with database.connected("trypact database check") as connection:
+            fences = await connection.run(queries.fences.encode())
+            place = await connection.run(queries.place.encode()) if fences else ()
+    return Place(queries.dialects, queries.place, place[0][0]) if fences else None
+
+
+def _read_file(url: str, queries: _Queries) -> list[Sequence[Any]]:
+    path = sqlite_path(url)
+    with mapped_errors(path), closing(connect_to_read(path)) as connection:
+        return [connection.execute(each).fetchall() for each in (queries.fences, queries.place)]
