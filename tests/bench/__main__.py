@@ -21,7 +21,7 @@ from tests.bench import results as results_file
 from tests.bench.basket.case import basket
 from tests.bench.budgets import budgets
 from tests.bench.burst import burst
-from tests.bench.checkout.case import checkout
+from tests.bench.checkout.case import checkout, one_process
 from tests.bench.coordinators import coordinators
 from tests.bench.events import events
 from tests.bench.features.case import features
@@ -51,6 +51,7 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "handlers": handlers,
     "basket": basket,
     "checkout": checkout,
+    "one_process": one_process,
     "libraries": libraries,
     "typescript": typescript,
     "refusals": refusals,
@@ -78,6 +79,7 @@ PUBLISHED = {
     "handlers": ["handlers", "ratios"],
     "basket": ["baskets"],
     "checkout": ["checkouts"],
+    "one_process": ["one_process_checkouts"],
     "libraries": ["libraries", "library_comparisons"],
     "typescript": ["typescript"],
     "refusals": ["refusals"],
@@ -94,8 +96,8 @@ PUBLISHED = {
     "recovery": ["recoveries"],
 }
 # The peers are installed only on request.
-DEFAULT_CASES = tuple(case for case in PUBLISHED if case != "peers")
-PEER_CASES = ("peers", "checkout")
+DEFAULT_CASES = tuple(case for case in PUBLISHED if case not in ("peers", "one_process"))
+PEER_CASES = ("peers", "checkout", "one_process")
 BUSY_NOTE = " **Other processes were running, so rates are low and vary between loads.**"
 PAGE = ROOT / "docs/benchmarks/latest.md"
 DEFAULT_PLAN = Plan()

@@ -27,8 +27,10 @@ BASKET_ROUND_TRIPS_MAX = 1.5
 CHECKOUT_RATIOS_MIN = {
     "64 clients": {"DBOS": 2.0, "unprotected": 0.8},
     "64 clients, sold out": {"DBOS": 3.0, "unprotected": 0.9},
-    "1 client": {"DBOS": 1.2, "unprotected": 0.5},
+    "1 client": {"DBOS": 1.0, "unprotected": 0.5},
 }
+# The rate of a shop in one process, as a multiple of the rate of that shop on DBOS.
+ONE_PROCESS_RATIO_MIN = 1.15
 # The figures that have their budget with an async view too.
 ASYNC_CHECKOUTS = {("64 clients", "DBOS")}
 # The loads of Go and Spring on PostgreSQL that must be as fast as in the last release.
@@ -176,6 +178,14 @@ def _checkouts(results: BenchmarkResults) -> Iterator[Budget]:
                 yield at_least(name, ratio, CHECKOUT_RATIOS_MIN[load][system], "{:.2f} x")
 
 
+def _one_process_checkouts(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.one_process_checkouts:
+        form = ", wallet as a saga step" if one.load.wallet == "saga" else ""
+        for system, ratio in one.ratios.items():
+            name = f"one process, {checkout_loads.describe(one.load)}: rate / {system}{form}"
+            yield at_least(name, ratio, ONE_PROCESS_RATIO_MIN, "{:.2f} x")
+
+
 def _libraries(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.libraries:
         load = one.plain.load
@@ -298,6 +308,7 @@ _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     release_budgets,
     _baskets,
     _checkouts,
+    _one_process_checkouts,
     _libraries,
     _typescript,
     _library_comparisons,

@@ -9,7 +9,7 @@ from tests.bench.checkout import tables as checkout_tables
 from tests.bench.participant_isolation import CLIENTS, RATE, SLOW_PARTICIPANTS
 from tests.bench.peers.by_hand import dtm_and_seata
 from tests.bench.peers.tables import dbos_and_restate
-from tests.bench.results import PROCESSES, BenchmarkResults, Soak, Table
+from tests.bench.results import PROCESSES, BenchmarkResults, Checkout, Soak, Table
 from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.loads import DATABASES
 
@@ -23,8 +23,7 @@ LOAD_TABLES = {
 def tables(results: BenchmarkResults) -> Iterator[Table]:
     """Return all results of a run as tables."""
     yield from main_tables(results)
-    if results.checkouts:
-        yield checkout_tables.costs(results.checkouts)
+    yield from map(checkout_tables.costs, _checkouts(results))
     if results.transfers:
         yield transfer_tables.references(results.transfers)
     yield from _release_tables(results)
@@ -33,8 +32,7 @@ def tables(results: BenchmarkResults) -> Iterator[Table]:
 
 def main_tables(results: BenchmarkResults) -> Iterator[Table]:
     """Return the tables of the page: one for each case that has results."""
-    if results.checkouts:
-        yield checkout_tables.rates(results.checkouts)
+    yield from map(checkout_tables.rates, _checkouts(results))
     if results.sagas:
         yield dbos_and_restate(results.sagas)
         yield dtm_and_seata()
@@ -62,6 +60,10 @@ def main_tables(results: BenchmarkResults) -> Iterator[Table]:
     yield from map(_soak_table, results.soaks)
     if results.failed:
         yield Table("Failed steps", ["step"], [[failure] for failure in results.failed])
+
+
+def _checkouts(results: BenchmarkResults) -> Iterator[list[Checkout]]:
+    return filter(None, (results.checkouts, results.one_process_checkouts))
 
 
 def _release_tables(results: BenchmarkResults) -> Iterator[Table]:

@@ -130,6 +130,8 @@ class CheckoutLoad(msgspec.Struct, frozen=True):
     is_sold_out: bool
     # The kind of trypact's payment: "tcc", with an empty Confirm, or "saga".
     wallet: str = "tcc"
+    # Whether the order service contains the stock, the wallet and trypact's coordinator.
+    is_one_process: bool = False
 
 
 class Checkout(msgspec.Struct, frozen=True):
@@ -355,6 +357,7 @@ class BenchmarkResults(msgspec.Struct):
     block_ratios: list[Ratio] = []
     baskets: list[Basket] = []
     checkouts: list[Checkout] = []
+    one_process_checkouts: list[Checkout] = []
     comparisons: list[Comparison] = []
     # The version that the comparisons use.
     last_release: str = ""

@@ -15,7 +15,14 @@ from statistics import median
 from msgspec.structs import replace
 
 from tests.bench.budgets import record_rounds
-from tests.bench.checkout.loads import DBOS, PROCESSES, UNPROTECTED, baseline, loads
+from tests.bench.checkout.loads import (
+    DBOS,
+    PROCESSES,
+    UNPROTECTED,
+    baseline,
+    loads,
+    one_process_loads,
+)
 from tests.bench.checkout.shop import ORDER_TABLE, PRICE_CENTS
 from tests.bench.closed_loop_client import quantile
 from tests.bench.host_info import children_of, cpu_ms
@@ -29,7 +36,7 @@ from tests.bench.transfer.loads import ACCOUNTS, MONEY
 from tests.bench.transfer.system import READY, Bank, CpuTimes, Deployment, cpu_per_transaction
 from tests.support.repository import ROOT
 from tests.support.routines import Session
-from tests.support.servers.process import ServerProcess, free_port
+from tests.support.servers.process import ServerProcess, free_address, free_port
 from tests.support.waiting import SECONDS_MAX
 
 ITEMS = 1000
@@ -37,29 +44,37 @@ SOLD_OUT_ITEM = ITEMS + 1
 
 
 def checkout(plan: Plan) -> Iterator[Step]:
-    cells = loads(plan.peers)
-    rounds = 4 * plan.rounds - 1
+    yield _step(plan, "checkout", "checkouts", loads(plan.peers))
+
+
+def one_process(plan: Plan) -> Iterator[Step]:
+    yield _step(plan, "one_process", "one_process_checkouts", one_process_loads())
+
+
+def _step(plan: Plan, case: str, results_field: str, cells: Sequence[CheckoutLoad]) -> Step:
+    rounds = 3 * plan.rounds
+
+    def seconds(load: CheckoutLoad) -> float:
+        # A single client has no queue to fill and to drain, so a shorter turn is enough.
+        return plan.seconds * (2 if load.clients > 1 else 1) / 3
+
+    def results_of(turns: Mapping[CheckoutLoad, Sequence[Checkout]]) -> BenchmarkResults:
+        return replace(BenchmarkResults(), **{results_field: list(medians(turns))})
 
     def run(processes: Processes, results: BenchmarkResults) -> str:
-        def turn(load: CheckoutLoad) -> Checkout:
-            # A single client has no queue to fill and to drain, so a shorter turn is enough.
-            return shops.turn(load, plan.seconds if load.clients > 1 else plan.seconds / 2)
-
-        if plan.peers:
+        if any(load.system == DBOS for load in cells):
             peers.install()
         with contextlib.ExitStack() as stack:
             shops = Shops(processes, stack)
             for load in cells:
                 shops.prepare(load, 4 * plan.warm_up_seconds)
-            turns = dict(zip(cells, in_turns(cells, turn, rounds), strict=True))
-        results.checkouts += medians(turns)
-        each_round = (
-            BenchmarkResults(checkouts=list(medians(each))) for each in single_rounds(turns)
-        )
-        record_rounds(results, "checkout", each_round)
+            measured = in_turns(cells, lambda load: shops.turn(load, seconds(load)), rounds)
+        turns = dict(zip(cells, measured, strict=True))
+        setattr(results, results_field, list(medians(turns)))
+        record_rounds(results, case, map(results_of, single_rounds(turns)))
         return f"{len(cells)} loads, all audited"
 
-    yield Step("checkout", len(cells) * (4 + rounds * (plan.seconds + 0.5)), run)
+    return Step(case, sum(2 + rounds * (seconds(load) + 0.4) for load in cells), run)
 
 
 def medians(turns: Mapping[CheckoutLoad, Sequence[Checkout]]) -> Iterator[Checkout]:
@@ -80,8 +95,10 @@ class Shop:
     stock: Bank
     wallet: Bank
     orders_url: str
-    # Of the stock and the wallet, if they serve HTTP.
-    ports: list[str] = field(default_factory=list)
+    # The ports of the stock and the wallet if they serve HTTP, or in one process their databases.
+    services: list[str] = field(default_factory=list)
+    # Of an embedded coordinator.
+    journal: Session | None = None
     # View -> its process and its port.
     order_services: dict[str, tuple[ServerProcess, str]] = field(default_factory=dict)
     # The id, the key, the buyer and the pieces of each order with the status 200.
@@ -96,7 +113,10 @@ class Shop:
 
 
 class Shops(Deployment):
-    """A coordinator, and a shop for each system. The clients run in this process."""
+    """A coordinator, and a shop for each system. The clients run in this process.
+
+    All loads must have the same `is_one_process`.
+    """
 
     def __init__(
         self, processes: Processes, stack: contextlib.ExitStack, tree: Path = ROOT
@@ -109,7 +129,7 @@ class Shops(Deployment):
     def prepare(self, load: CheckoutLoad, warm_up_seconds: float) -> None:
         """Start and warm up the services of a load, unless an earlier load has the same."""
         if load.system not in self._shops:
-            self._shops[load.system] = self._start_shop(load.system)
+            self._shops[load.system] = self._start_shop(load)
         shop = self._shops[load.system]
         if load.view not in shop.order_services:
             shop.order_services[load.view] = self._start_orders(load, shop)
@@ -121,7 +141,7 @@ class Shops(Deployment):
         began = time.perf_counter()
         latencies = asyncio.run(self._buy(load, until=began + seconds))
         if load.system == "trypact":
-            self._wait_until_closed()
+            self._wait_until_closed(self._shops[load.system].journal)
         rate = len(latencies) / (time.perf_counter() - began)
         used = cpu_per_transaction(before, self._cpu_ms(load), len(latencies), PROCESSES)
         self._shops[load.system].audit()
@@ -169,16 +189,17 @@ class Shops(Deployment):
     def _cpu_ms(self, load: CheckoutLoad) -> CpuTimes:
         shop = self._shops[load.system]
         server = self._processes.postgres.pid
+        has_coordinator = load.system == "trypact" and not load.is_one_process
         pids = {
             "orders": [shop.order_services[load.view][0].pid],
             "stock": [one.pid for one in shop.stock.instances],
             "wallet": [one.pid for one in shop.wallet.instances],
-            "coordinator": [self._coordinator.pid] if load.system == "trypact" else [],
+            "coordinator": [self._coordinator.pid] if has_coordinator else [],
             "database": [server, *children_of(server)],
         }
         return {(name, pid): cpu_ms(pid) for name in pids for pid in pids[name]}
 
-    def _start_shop(self, system: str) -> Shop:
+    def _start_shop(self, load: CheckoutLoad) -> Shop:
         stock, wallet, orders = (
             self._create_bank(name, "postgresql") for name in ("stock", "wallet", "orders")
         )
@@ -187,18 +208,16 @@ class Shops(Deployment):
         stock.moved[SOLD_OUT_ITEM] = -MONEY
         shop = Shop(stock, wallet, orders.url)
         for bank in (stock, wallet):
-            if system == "trypact":
-                command = [
-                    *self._python(f"{__package__}.with_trypact"),
-                    bank.name,
-                    bank.url,
-                    self._address,
-                ]
-            else:
+            if load.system != "trypact":
                 _execute(bank.url, KEY_TABLE)
-                shop.ports.append(str(free_port()))
-                command = [*self._python(f"{__package__}.http_service"), bank.url, shop.ports[-1]]
-            bank.instances.append(self._start(*command))
+            if load.is_one_process:
+                shop.services.append(bank.url)
+            elif load.system == "trypact":
+                command = self._module("with_trypact", bank.name, bank.url, self._address)
+                bank.instances.append(self._start(*command))
+            else:
+                shop.services.append(port := str(free_port()))
+                bank.instances.append(self._start(*self._module("http_service", bank.url, port)))
         for process in (*stock.instances, *wallet.instances):
             process.wait_for(READY)
         return shop
@@ -206,21 +225,25 @@ class Shops(Deployment):
     def _start_orders(self, load: CheckoutLoad, shop: Shop) -> tuple[ServerProcess, str]:
         port = str(free_port())
         arguments = [shop.orders_url, port, load.view]
-        if load.system == "trypact":
-            command = [
-                *self._python(f"{__package__}.with_trypact"),
-                "orders",
-                *arguments,
-                self._address,
-            ]
+        if load.system != "trypact":
+            command = self._module("http_orders", *arguments, *shop.services)
+        elif load.is_one_process:
+            journal = self._stack.enter_context(self._processes.journal("postgresql"))
+            shop.journal = Session(journal, autocommit=True)
+            self._stack.callback(shop.journal.close)
+            arguments += [free_address(), journal, *shop.services]
+            command = self._module("with_trypact", "orders", *arguments)
         else:
-            command = [*self._python(f"{__package__}.http_orders"), *arguments, *shop.ports]
+            command = self._module("with_trypact", "orders", *arguments, self._address)
         if load.system == DBOS:
             command[0] = str(peers.PYTHON)
             command.append(self._stack.enter_context(self._processes.journal("postgresql")))
         process = self._start(*command)
         process.wait_for("Uvicorn running on")
         return process, port
+
+    def _module(self, name: str, *arguments: str) -> list[str]:
+        return [*self._python(f"{__package__}.{name}"), *arguments]
 
 
 class _Http:

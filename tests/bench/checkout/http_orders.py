@@ -2,8 +2,9 @@
 
     python -m tests.bench.checkout.http_orders DATABASE_URL PORT VIEW STOCK WALLET [DBOS_URL]
 
-STOCK and WALLET are ports. With the URL of a system database, the three are idempotent steps of a
-workflow of DBOS. Without it, nothing completes an order after a crash.
+STOCK and WALLET are ports, or the URLs of databases that a `def` view then changes itself. With the
+URL of a system database, the three calls are idempotent steps of a workflow of DBOS. Without it,
+nothing completes an order after a crash.
 """
 
 import sys
@@ -24,13 +25,16 @@ from tests.bench.checkout.shop import (
     CONNECTIONS,
     KEEP_ALIVE_S,
     PRICE_CENTS,
+    Amount,
     Order,
+    change_account,
     engine_of,
     serve,
 )
 
 url, port, view, stock, wallet, *dbos_url = sys.argv[1:]
 engine = engine_of(url, view)
+own_databases = {each: engine_of(each) for each in (stock, wallet) if not each.isdigit()}
 # Any other status is an error.
 IS_DONE = {200: True, 409: False}
 
@@ -69,7 +73,12 @@ def client_of(thread_id: int) -> httpx.Client:
 
 
 @step
-def call(url: str, account: int, amount: int) -> bool:
+def call(service: str, verb: str, key: int, account: int, amount: int) -> bool:
+    if service in own_databases:
+        return change_account(
+            own_databases[service], verb, Amount(account, amount), f"{verb}-{key}"
+        )
+    url = url_of(service, verb, key)
     reply = client_of(threading.get_ident()).put(url, json={"id": account, "n": amount})
     return IS_DONE[reply.status_code]
 
@@ -88,10 +97,10 @@ def store(key: int, buyer: int, pieces: int) -> int:
 
 @workflow
 def checkout(key: int, buyer: int, item: int, pieces: int) -> int | None:
-    if not call(url_of(stock, "take", key), item, pieces):
+    if not call(stock, "take", key, item, pieces):
         return None
-    if not call(url_of(wallet, "take", key), buyer, pieces * PRICE_CENTS):
-        call(url_of(stock, "give_back", key), item, pieces)
+    if not call(wallet, "take", key, buyer, pieces * PRICE_CENTS):
+        call(stock, "give_back", key, item, pieces)
         return None
     return store(key, buyer, pieces)
 

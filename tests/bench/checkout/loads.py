@@ -2,6 +2,8 @@
 
 from itertools import product
 
+from msgspec.structs import replace
+
 from tests.bench.results import CheckoutLoad
 
 # The systems beside trypact.
@@ -24,9 +26,18 @@ def loads(with_peers: bool) -> list[CheckoutLoad]:
     ]
 
 
+def one_process_loads() -> list[CheckoutLoad]:
+    """Return the loads in an order in which DBOS's turn is between those of trypact."""
+    systems = [("trypact", "tcc"), (DBOS, "tcc"), ("trypact", "saga")]
+    return [
+        CheckoutLoad(system, "def", clients, False, wallet, is_one_process=True)
+        for clients, (system, wallet) in product((CLIENTS, 1), systems)
+    ]
+
+
 def baseline(load: CheckoutLoad, system: str) -> CheckoutLoad:
     """Return the load of another system, which has only one form of the wallet."""
-    return CheckoutLoad(system, load.view, load.clients, load.is_sold_out)
+    return replace(load, system=system, wallet="tcc")
 
 
 def describe(load: CheckoutLoad) -> str:

@@ -25,7 +25,7 @@ def rates(checkouts: Sequence[Checkout]) -> Table:
     ]
     ratios = [f"trypact / {system}" for system in others]
     columns = ["load", "view", "wallet", *systems, *ratios, "p50 ms", "p99 ms"]
-    return Table("Checkout", columns, rows)
+    return Table(_title(checkouts), columns, rows)
 
 
 def costs(checkouts: Sequence[Checkout]) -> Table:
@@ -41,4 +41,8 @@ def costs(checkouts: Sequence[Checkout]) -> Table:
         for one in checkouts
     ]
     columns = ["load", "view", "system", "p50 ms", "p99 ms", *PROCESSES, "all"]
-    return Table("Checkout latency and CPU cost", columns, rows)
+    return Table(f"{_title(checkouts)}: latency and CPU cost", columns, rows)
+
+
+def _title(checkouts: Sequence[Checkout]) -> str:
+    return "Checkout in one process" if checkouts[0].load.is_one_process else "Checkout"

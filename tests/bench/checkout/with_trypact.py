@@ -1,7 +1,9 @@
 """The three services of the README, with all defaults. The wallet serves both kinds of branch.
 
 python -m tests.bench.checkout.with_trypact stock|wallet DATABASE_URL COORDINATOR
-python -m tests.bench.checkout.with_trypact orders DATABASE_URL PORT VIEW COORDINATOR
+python -m tests.bench.checkout.with_trypact orders DATABASE_URL PORT VIEW COORDINATOR [URLS]
+
+URLS are those of the journal, the stock and the wallet. With them, one process is the whole shop.
 """
 
 import logging
@@ -13,7 +15,7 @@ from fastapi import FastAPI
 from sqlalchemy import Connection, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from trypact import Branch, Call, Participant, Refuse, counter, saga, tcc
+from trypact import Branch, Call, Client, Participant, Refuse, SyncClient, counter, saga, tcc
 from trypact.contrib.fastapi import Trypact
 from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence
 
@@ -36,9 +38,7 @@ class Pay(Charge):
         pass
 
 
-def run_participant(name: str, url: str, coordinator: str) -> None:
-    # The benchmark waits for the log record of the registration.
-    logging.basicConfig(level=logging.INFO)
+def participant_of(name: str, url: str) -> Participant[Any]:
     participant = Participant(name, fence=SqlAlchemyFence(engine_of(url)))
     if name == "stock":
         take = counter.take(
@@ -48,7 +48,13 @@ def run_participant(name: str, url: str, coordinator: str) -> None:
     else:
         participant.tcc("pay", request=Amount)(Pay)
         participant.saga("charge", request=Amount)(Charge)
-    participant.run("127.0.0.1:0", coordinator=coordinator)
+    return participant
+
+
+def run_participant(name: str, url: str, coordinator: str) -> None:
+    # The benchmark waits for the log record of the registration.
+    logging.basicConfig(level=logging.INFO)
+    participant_of(name, url).run("127.0.0.1:0", coordinator=coordinator)
 
 
 def branches(buyer: int, item: int, pieces: int, scarce: bool, wallet: str) -> list[Branch]:
@@ -61,12 +67,17 @@ def branches(buyer: int, item: int, pieces: int, scarce: bool, wallet: str) -> l
     return [reserve, tcc("wallet.pay", bill, after=after)]
 
 
-def run_orders(url: str, port: str, view: str, coordinator: str) -> None:
+def run_orders(
+    url: str, port: str, view: str, coordinator: str, journal: str = "", *urls: str
+) -> None:
     app = FastAPI()
     fence = (SqlAlchemyFence if view == "def" else AsyncSqlAlchemyFence)(engine_of(url, view))
-    pact = Trypact(
-        app, participants=[Participant(f"orders_{view}", fence=fence)], coordinator=coordinator
-    )
+    orders = Participant(f"orders_{view}", fence=fence)
+    participants = [orders, *map(participant_of, ("stock", "wallet"), urls, strict=False)]
+    Trypact(app, participants=participants, coordinator=coordinator, journal=journal)
+    # The application's own clients cannot choose among three fences for `store`.
+    sync_client = SyncClient(coordinator, participant=orders)
+    client = Client(coordinator, participant=orders)
 
     def place_order(key: int, buyer: int, item: int, pieces: int, scarce: bool, wallet: str) -> Any:
         def store(tx: Any, session: Session) -> int:
@@ -76,7 +87,7 @@ def run_orders(url: str, port: str, view: str, coordinator: str) -> None:
             return order.id
 
         steps = branches(buyer, item, pieces, scarce, wallet)
-        outcome = pact.sync_client.execute("order", steps, key=f"order-{key}", store=store)
+        outcome = sync_client.execute("order", steps, key=f"order-{key}", store=store)
         return {"order": outcome.value}
 
     async def place_order_async(
@@ -89,7 +100,7 @@ def run_orders(url: str, port: str, view: str, coordinator: str) -> None:
             return order.id
 
         steps = branches(buyer, item, pieces, scarce, wallet)
-        outcome = await pact.client.execute("order", steps, key=f"order-{key}", store=store)
+        outcome = await client.execute("order", steps, key=f"order-{key}", store=store)
         return {"order": outcome.value}
 
     app.put("/orders/{key}", response_model=None)(

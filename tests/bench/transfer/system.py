@@ -108,10 +108,10 @@ class Deployment:
         }
         return {(name, pid): cpu_ms(pid) for name in pids for pid in pids[name]}
 
-    def _wait_until_closed(self) -> None:
+    def _wait_until_closed(self, journal: Session | None = None) -> None:
         """Read the journal itself, because a request to the coordinator would be counted."""
         query = "SELECT 1 FROM transactions WHERE due_at IS NOT NULL LIMIT 1"
-        wait_until(lambda: not self._journal.execute(query), period_s=_POLL_SECONDS)
+        wait_until(lambda: not (journal or self._journal).execute(query), period_s=_POLL_SECONDS)
 
     def _behind_proxy(self, url: str, file: str, *options: str) -> str:
         port, module = str(urlsplit(url).port), f"{__package__}.delaying_proxy"
