@@ -15,6 +15,8 @@ from tests.support.shop.payment_sandbox import PaymentSandbox
 
 pytestmark = pytest.mark.long
 
+BROWSER = {"accept": "text/html"}
+
 
 class Merchant(PaymentSandbox):
     """Records the callbacks and rejects the first ones."""
@@ -93,10 +95,51 @@ async def test_cashier_page_shows_the_trade(merchant: Merchant, gateway: str) ->
 async def test_cashier_page_of_a_closed_trade_leads_back_to_the_shop(merchant: Merchant) -> None:
     cashier = await merchant.open("alipay", "17_1", 11_200)
     await merchant.gateways["alipay"].close("17_1")
-    browser = {"accept": "text/html"}
-    page = await merchant.http.post(cashier, headers=browser, follow_redirects=True)
+    page = await merchant.http.post(cashier, headers=BROWSER, follow_redirects=True)
     assert "This payment is closed" in page.text
     assert 'href="http://shop/paid?out_trade_no=17_1"' in page.text
+
+
+@pytest.mark.parametrize("is_paid", [True, False])
+async def test_cashier_page_of_wechat_announces_only_a_payment_that_was_made(
+    merchant: Merchant, is_paid: bool
+) -> None:
+    cashier = await merchant.open("wechat", "17_1", 11_200)
+    await (merchant.http.post(cashier) if is_paid else merchant.gateways["wechat"].close("17_1"))
+    page = (await merchant.http.get(cashier)).text
+    assert ("The shop shows the payment" in page, "Nothing was paid" in page) == (
+        is_paid,
+        not is_paid,
+    )
+
+
+@pytest.mark.parametrize(
+    ("path", "discount", "expected"),
+    [
+        ("/cashier/17_1", "1,5", "Discount must be an amount such as 12 or 12.50"),
+        ("/cashier/17_1", " ￥112", "Discount must be less than 112.00"),
+        ("/cashier/17_1/callback", "", "Trade 17_1 is not paid."),
+        ("/cashier/18_1", "", "There is no trade 18_1."),
+    ],
+)
+async def test_cashier_shows_an_error_to_a_browser_on_a_page(
+    merchant: Merchant, path: str, discount: str, expected: str
+) -> None:
+    await merchant.open("alipay", "17_1", 11_200)
+    page = await merchant.http.post(path, data={"discount": discount}, headers=BROWSER)
+    assert page.is_client_error
+    assert f'<p role="alert">{expected}' in page.text
+    # The buyer can correct a discount.
+    assert (f'name="discount" value="{discount}"' in page.text) == bool(discount)
+
+
+async def test_cashier_leads_each_click_of_a_double_click_to_the_shop(merchant: Merchant) -> None:
+    cashier = await merchant.open("alipay", "17_1", 11_200)
+    for _ in range(2):
+        response = await merchant.http.post(cashier, headers=BROWSER)
+        assert response.headers["location"] == "http://shop/paid?out_trade_no=17_1"
+    page = await merchant.http.post(f"{cashier}/callback", headers=BROWSER)
+    assert 'role="status">The answer of the shop: success' in page.text
 
 
 async def test_gateway_rejects_requests_with_an_invalid_signature(merchant: Merchant) -> None:

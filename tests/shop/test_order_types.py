@@ -11,6 +11,7 @@ from trypact_shop.contracts.errors import Invalid
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Item
 from trypact_shop.flows.flow import Refused
+from trypact_shop.participants.member import membership
 from trypact_shop.participants.member.membership import MONTH_S
 from trypact_shop.participants.order.api.submit import (
     OrderRequest,
@@ -46,10 +47,12 @@ class VirtualGoodsShop(RefundShop):
 
     refused: Refused | None = None
 
-    async def order(self, business: Business, *, paid: bool, extra: str = "") -> order_pb2.Order:
-        """Place an order, which the balance pays or nothing yet."""
-        money = None if paid else 0
-        request = OrderRequest("r", 1, [Line(1, 2)], [], money, interactive=False, extra=extra)
+    async def order(
+        self, business: Business, *, paid: bool, extra: str = "", money: int = 0
+    ) -> order_pb2.Order:
+        """Place an order, of which the balance pays all, or else `money` cents."""
+        cents = None if paid else money
+        request = OrderRequest("r", 1, [Line(1, 2)], [], cents, interactive=False, extra=extra)
         priced = PricedOrder([Item(11, 1, "tea club", 2, 400, 400)], [], business=business)
         numbers, day = OrderNumbers(self.orders), date(2026, 12, 18)
         (submission,) = record_many(self.orders, numbers, day, [(request, priced)])
@@ -220,10 +223,24 @@ async def test_money_goes_back_when_the_delivery_is_refused(shop: VirtualGoodsSh
     assert shop.wallet()[0] == 1000
 
 
-async def test_payment_is_refunded_when_the_delivery_is_refused(shop: VirtualGoodsShop) -> None:
-    order = await shop.order(PHONE_CREDIT, paid=False, extra=UNKNOWN_PHONE)
+@pytest.mark.parametrize(
+    ("business", "reason"),
+    [
+        (PHONE_CREDIT, f"the phone number {UNKNOWN_PHONE} does not exist"),
+        (MEMBERSHIP, "one order can add at most 1 months, not 2"),
+    ],
+    ids=["pivot", "tcc"],
+)
+async def test_order_is_cancelled_and_refunded_when_its_delivery_is_refused_after_the_payment(
+    shop: VirtualGoodsShop, monkeypatch: pytest.MonkeyPatch, business: Business, reason: str
+) -> None:
+    monkeypatch.setattr(membership, "MONTHS_MAX", 1)
+    order = await shop.order(business, paid=False, extra=UNKNOWN_PHONE, money=300)
+    assert shop.wallet()[0] == 700
+
     order = await shop.pay_for(order)
-    assert order.status == CREATED
+
+    assert (order.status, order.cancel_reason) == (CANCELLED, reason)
     assert shop.statuses() == [Status.REFUNDED]
-    assert shop.flows() == [PRICE_CENTS, -PRICE_CENTS]
-    assert shop.recharged() == []
+    assert shop.flows() == [PRICE_CENTS - 300, 300 - PRICE_CENTS]
+    assert (shop.wallet()[0], shop.recharged()) == (1000, [])

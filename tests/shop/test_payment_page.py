@@ -1,5 +1,6 @@
 """The page that leads a buyer from the shop to a payment gateway."""
 
+import html
 import re
 from typing import Any
 
@@ -35,7 +36,7 @@ def test_payment_page_opens_no_payment_without_the_token_of_the_order(payer: Pay
         # The response is the same for an order that does not exist.
         open_page(payer, orderSn="17"),
     ):
-        assert (page.status_code, "the payment link is not valid" in page.text) == (403, True)
+        assert (page.status_code, "The payment link is not valid" in page.text) == (403, True)
     request = payment_pb2.ListPaymentsRequest(order_id=payer.order_id)
     assert not payer.cluster.payment.ListPayments(request, timeout=TIMEOUT).payments
 
@@ -73,19 +74,34 @@ def test_payment_page_leads_to_the_order_when_nothing_is_left_to_pay(payer: Paye
         assert page.headers["location"].endswith(f"/paid?out_trade_no={payer.order_id}")
 
 
+def test_payment_page_of_a_spent_code_leads_to_the_order_and_opens_no_trade(payer: Payer) -> None:
+    own = {"gateway": "wechat", "trade": f"{payer.order_id}_1"}
+    assert f'data-trade="{own["trade"]}"' in open_page(payer, gateway="wechat").text
+    assert open_page(payer, **own).status_code == 200
+    payer.pay("amount", "wechat")
+    payer.wait_for_payment(payment_pb2.PAYMENT_STATUS_REFUNDED)
+
+    assert open_page(payer, **own).status_code == 303
+    assert len(payer.payments()) == 1
+    # The buyer can still start another payment, which does not revive the old page.
+    assert open_page(payer, gateway="wechat").status_code == 200
+    assert open_page(payer, **own).status_code == 303
+
+
 @pytest.mark.parametrize(
     ("changes", "status", "expected"),
     [
-        ({"orderSn": "x"}, 400, "orderSn must be an order number, got 'x'"),
+        ({"orderSn": "x"}, 400, "OrderSn must be an order number, got 'x'"),
         ({"order_id": 17}, 404, "no order 17"),
-        ({"gateway": "cash"}, 400, "gateway must be one of alipay, wechat, got 'cash'"),
+        ({"gateway": "cash"}, 400, "Gateway must be one of alipay, wechat, got 'cash'"),
     ],
 )
 def test_payment_page_explains_wrong_parameters(
     payer: Payer, changes: dict[str, Any], status: int, expected: str
 ) -> None:
     page = open_page(payer, **changes)
-    assert (page.status_code, expected in page.text) == (status, True)
+    assert (page.status_code, expected in html.unescape(page.text)) == (status, True)
+    assert "Show your orders</a>" in page.text
 
 
 def test_callback_is_not_read_when_it_exceeds_the_size_limit(cluster: ShopCluster) -> None:

@@ -1,6 +1,7 @@
 """Amounts of money as texts in yuan. Everywhere else they are whole cents."""
 
 import re
+import unicodedata
 
 from trypact_shop.contracts.errors import Invalid
 
@@ -18,3 +19,8 @@ def cents(field: str, amount: object) -> int:
     if found is None:
         raise Invalid(field, f"must be an amount such as 12 or 12.50, got {amount!r}")
     return int(found[1]) * 100 + int((found[2] or "").ljust(2, "0"))
+
+
+def typed_cents(field: str, typed: str) -> int:
+    """Read an amount in yuan as people type it, with or without its sign. Raises Invalid."""
+    return cents(field, unicodedata.normalize("NFKC", typed).strip().removeprefix("¥").strip())

@@ -27,6 +27,8 @@ class Cancel(Flow):
     money_paid_cents: int
     coins_paid: int
     actor: str = ""
+    # See `CloseRequest`.
+    refused_pay_id: int = 0
 
     @property
     def key(self) -> str:
@@ -36,9 +38,10 @@ class Cancel(Flow):
         order_id, first = self.order_id, ["payment"]
         money_cents, coins = self.money_paid_cents, self.coins_paid
         end = order.EndRequest(order_id, self.reason, self.actor)
+        close = payment.CloseRequest(order_id, self.refused_pay_id)
         branches = [
             tcc(order.CANCEL, end, id="order"),
-            saga(payment.CLOSE, payment.CloseRequest(order_id), id="payment", after=["order"]),
+            saga(payment.CLOSE, close, id="payment", after=["order"]),
             *self.sale.release(after=first),
             *give_back(order_id, self.coupon_ids, money_cents, coins, after=first),
         ]

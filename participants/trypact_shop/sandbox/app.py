@@ -12,10 +12,10 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 from starlette.templating import Jinja2Templates
 
-from trypact_shop.contracts.amounts import cents, yuan
+from trypact_shop.contracts.amounts import typed_cents, yuan
 from trypact_shop.contracts.errors import Conflict, Invalid, ShopError
 from trypact_shop.runtime.web.gateway_keys import GatewayKeys
-from trypact_shop.runtime.web.http_server import show_error
+from trypact_shop.runtime.web.http_server import show_error, status_of
 from trypact_shop.sandbox.alipay import Alipay
 from trypact_shop.sandbox.callbacks import Callbacks, Clock
 from trypact_shop.sandbox.faults import CallbackFault, RefundFault, ResponseFault
@@ -70,43 +70,56 @@ class Gateway:
                 Route("/bill.csv", for_operator(self._show_bill)),
                 Route(f"/{trades.bill_path}", self._show_bill),
             ],
-            exception_handlers={ShopError: show_error},
+            exception_handlers={ShopError: self._show_error},
         )
 
-    async def _show_cashier(self, request: Request) -> Response:
+    async def _show_error(self, request: Request, error: Exception) -> Response:
+        if not _is_browser(request):
+            return show_error(request, error)
+        context = {"problem": error}
+        return self._templates.TemplateResponse(request, "page.html", context, status_of(error))
+
+    async def _show_cashier(
+        self, request: Request, status_code: int = 200, **context: object
+    ) -> Response:
         now = self._clock.now()
         trade = self.trades.get(request.path_params["number"], now)
-        context = {
+        context |= {
             "trade": trade,
             "amount": yuan(trade.total_cents),
             "minutes": max(0, int(trade.expires_at - now) // 60),
             "faults": list(CallbackFault),
+            "form": await request.form(),
         }
-        return self._templates.TemplateResponse(request, "cashier.html", context)
+        return self._templates.TemplateResponse(request, "cashier.html", context, status_code)
 
     async def _pay(self, request: Request) -> Response:
         """Pay the trade, and send its callbacks in the background."""
-        form = await request.form()
-        fault = _choice(CallbackFault, "callback", form.get("callback", "none"))
-        discount_cents = cents("discount", form.get("discount") or "0")
-        excess_cents = 1 if fault == CallbackFault.AMOUNT else 0
-        number = request.path_params["number"]
+        form, number, now = await request.form(), request.path_params["number"], self._clock.now()
         try:
-            trade = self.trades.pay(number, self._clock.now(), discount_cents, excess_cents)
-        except Conflict:
-            if "text/html" not in request.headers.get("accept", ""):
+            fault = _choice(CallbackFault, "callback", form.get("callback", "none"))
+            discount_cents = typed_cents("discount", str(form.get("discount") or "0"))
+            excess_cents = 1 if fault == CallbackFault.AMOUNT else 0
+            self.callbacks.start(self.trades.pay(number, now, discount_cents, excess_cents), fault)
+        except (Invalid, Conflict) as error:
+            if not _is_browser(request):
                 raise
-            # A browser with an old page. The new one explains the trade's status.
-            return RedirectResponse(f"/cashier/{number}", 303)
-        self.callbacks.start(trade, fault)
-        return RedirectResponse(trade.return_url or f"/cashier/{trade.out_trade_no}", 303)
+            # A Conflict is a double click or an old page, and the next page shows the status.
+            if isinstance(error, Invalid):
+                return await self._show_cashier(request, status_of(error), problem=error)
+        trade = self.trades.get(number, now)
+        return_url = trade.return_url if trade.paid_at is not None else ""
+        return RedirectResponse(return_url or f"/cashier/{number}", 303)
 
     async def _call_back(self, request: Request) -> Response:
         """Send one callback now; return the merchant's answer."""
         trade = self.trades.get(request.path_params["number"], self._clock.now())
         if trade.paid_at is None:
             raise Conflict(f"trade {trade.out_trade_no} is not paid")
-        return PlainTextResponse(await self.callbacks.send(trade))
+        answer = await self.callbacks.send(trade)
+        if _is_browser(request):
+            return await self._show_cashier(request, answer=answer)
+        return PlainTextResponse(answer)
 
     async def _set_faults(self, request: Request) -> Response:
         """Set the faults that affect all requests."""
@@ -126,6 +139,10 @@ class Gateway:
     async def _show_bill(self, request: Request) -> Response:
         gateway = request.query_params.get("gateway", "")
         return Response(self.trades.bill(gateway), media_type="text/csv; charset=utf-8")
+
+
+def _is_browser(request: Request) -> bool:
+    return "text/html" in request.headers.get("accept", "")
 
 
 def _choice[ChoiceT: StrEnum](kind: type[ChoiceT], field: str, value: object) -> ChoiceT:

@@ -99,6 +99,25 @@ async def test_paid_order_is_forwarded_when_its_driver_dies_after_the_callback(
     assert ((await purchase.read()).status, effects(market)) == (RECEIVED, (0, 1, 1))
 
 
+async def test_refused_delivery_cancels_its_order_although_the_order_service_crashes(
+    market: Market,
+) -> None:
+    purchase = await market.buy(money_paid_cents=100, **DATA | {"extra": "13800000000"})
+    unused = await open_page(purchase, "wechat")
+    market.env.faults("supplier.recharge").delay(1)
+    await pay_at(purchase, await open_page(purchase))
+    await asyncio.sleep(0.9)
+
+    market.processes["order"].crash()
+    await asyncio.sleep(5)
+    await market.start_process("order")
+    await asyncio.sleep(15)
+
+    assert (await purchase.read()).cancel_reason == "the phone number 13800000000 does not exist"
+    assert not await pay_at(purchase, unused)
+    assert (await market.settle(), effects(market)) == (["CANCELLED"], (0, 0, 0))
+
+
 async def test_sample_types_are_sold_and_settled(market: Market) -> None:
     sku_of = {goods.order_type: goods.sku_id for goods in seed.GOODS}
     for number in (501, 502, 1000, 1001):

@@ -24,7 +24,8 @@ class Extend:
         """Record the months; refuse too many or a duplicate order."""
         request, months = call.request, months_of(call.request)
         if months > MONTHS_MAX:
-            raise Refuse("membership_limit", f"{months} months; one order may add {MONTHS_MAX}")
+            text = f"one order can add at most {MONTHS_MAX} months, not {months}"
+            raise Refuse("membership_limit", text)
         if _lock(connection, request.order_id) is not None:
             raise Refuse("already_extended", f"order {request.order_id} has extended a membership")
         connection.execute(

@@ -50,11 +50,12 @@ class Close:
 
     def try_(self, call: Call[CloseRequest], connection: Connection) -> PendingType | None:
         """Request the closure; refuse if a payment has been received."""
-        rows = payments.lock_of_order(connection, call.request.order_id)
-        payments.refuse_received(rows)
+        order_id, refused_pay_id = call.request.order_id, call.request.refused_pay_id
+        rows = payments.lock_of_order(connection, order_id)
+        payments.refuse_received(rows, refused_pay_id)
         if not any(row.status == Status.OPEN for row in rows):
             return None
-        return _request(connection, call, "close", order_id=call.request.order_id)
+        return _request(connection, call, "close", order_id=order_id, refused_pay_id=refused_pay_id)
 
     def cancel(self, call: Call[CloseRequest], connection: Connection) -> None:
         """Change nothing. The next payment of the order gets a new trade."""

@@ -36,13 +36,17 @@ class Cashier:
         self._gateways = gateways
         self._orders = order_pb2_grpc.OrderServiceStub(orders)
 
-    async def open(self, order_id: int, gateway: str = "") -> tuple[Row[Any], Page]:
+    async def open(
+        self, order_id: int, gateway: str = "", only_trade: str = ""
+    ) -> tuple[Row[Any], Page]:
         """Return the open payment of an order, and its page; create it if there is none.
 
-        Raises Invalid, NotFound, PreconditionFailed or NotAnswering.
+        With the number `only_trade`, no other payment is returned or created. Raises Invalid,
+        NotFound, PreconditionFailed or NotAnswering.
         """
         name = choose(self._gateways, gateway)
-        arguments = (payments.open_payment, await self._unpaid_order(order_id), name, now_s())
+        order = await self._unpaid_order(order_id)
+        arguments = (payments.open_payment, order, name, now_s(), only_trade)
         try:
             row = await in_thread(self._engine, *arguments)
         except IntegrityError:
@@ -64,4 +68,6 @@ class Cashier:
         if order.status != order_pb2.ORDER_STATUS_CREATED:
             status = order_pb2.OrderStatus.Name(order.status).removeprefix("ORDER_STATUS_")
             raise PreconditionFailed.in_status("order", order_id, status, "it must be CREATED")
+        if order.change:
+            raise PreconditionFailed(f"order {order_id} is being cancelled")
         return order

@@ -17,11 +17,14 @@ from trypact_shop.runtime.persistence.database import BUSY_RETRY_S, insert_numbe
 from trypact_shop.v1.order_pb2 import Order
 
 
-def open_payment(connection: Connection, order: Order, gateway: str, now: int) -> Row[Any]:
+def open_payment(
+    connection: Connection, order: Order, gateway: str, now: int, only_trade: str = ""
+) -> Row[Any]:
     """Return the open payment of an order at a gateway; create it if there is none.
 
     `now` is in seconds since 1970. Raises PreconditionFailed if a payment has arrived, because
-    the order still counts as unpaid until `order.pay` is confirmed.
+    the order still counts as unpaid until `order.pay` is confirmed. With the number
+    `only_trade`, it also raises that error unless this trade can still pay the order.
     """
     rows = lock_of_order(connection, order.order_id)
     if any(row.status in (Status.RECEIVED, Status.ACCEPTED) for row in rows):
@@ -30,8 +33,15 @@ def open_payment(connection: Connection, order: Order, gateway: str, now: int) -
     for row in rows:
         is_open = row.status == Status.OPEN and row.expire_time > now
         has_price = (row.amount_cents, row.cost_cents) == price
-        if is_open and has_price and row.gateway == gateway:
+        if (
+            is_open
+            and has_price
+            and row.gateway == gateway
+            and only_trade in ("", row.out_trade_no)
+        ):
             return row
+    if only_trade:
+        raise PreconditionFailed(f"the trade can no longer pay order {order.order_id}")
     pay_id = insert_numbered(
         connection,
         pay_order,
@@ -144,10 +154,10 @@ def close(connection: Connection, pay_id: int) -> None:
         _change(connection, pay_id, status=Status.CLOSED)
 
 
-def refuse_received(rows: Iterable[Row[Any]]) -> None:
+def refuse_received(rows: Iterable[Row[Any]], refused_pay_id: int) -> None:
     """Raise Refuse if the money of a payment has been received, and `order.pay` is not decided."""
     for row in rows:
-        if row.status == Status.RECEIVED:
+        if row.status == Status.RECEIVED and row.pay_id != refused_pay_id:
             raise Refuse("paid", f"a payment of order {row.order_id} has been received")
 
 

@@ -10,7 +10,7 @@ from sqlalchemy import Engine, insert
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.responses import RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.templating import Jinja2Templates
@@ -18,7 +18,6 @@ from starlette.templating import Jinja2Templates
 from trypact_shop.contracts.alipay_signing import printable, received_text
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.errors import (
-    TRY_AGAIN,
     Invalid,
     NotAnswering,
     PreconditionFailed,
@@ -29,7 +28,7 @@ from trypact_shop.participants.payment.cashier import Cashier
 from trypact_shop.participants.payment.gateways import Gateways, choose
 from trypact_shop.participants.payment.links import PaymentLinks
 from trypact_shop.participants.payment.tables import pay_log
-from trypact_shop.runtime.web.http_server import SecurityHeaders, show_error
+from trypact_shop.runtime.web.http_server import SecurityHeaders, show_error, status_of
 
 logger = logging.getLogger(__name__)
 
@@ -46,26 +45,10 @@ def application(
     """Return the HTTP application. Buyers continue at `return_url` after a payment by QR code."""
 
     async def pay_order(request: Request) -> Response:
-        """Answer with a form that leads the browser to the gateway, or with a QR code."""
-        text = request.query_params.get("orderSn", "")
-        if not (text.isascii() and text.isdigit() and len(text) < 20):
-            raise Invalid("orderSn", f"must be an order number, got {text!r}")
-        links.verify(int(text), request.query_params.get("token", ""))
         try:
-            row, page = await cashier.open(int(text), request.query_params.get("gateway", ""))
-        except PreconditionFailed:
-            # Nothing is left to pay. The page of the order shows its status.
-            return RedirectResponse(f"{return_url}?{urlencode({'out_trade_no': text})}", 303)
-        if page.fields:
-            return _TEMPLATES.TemplateResponse(request, "pay_order.html", {"page": page})
-        number = urlencode({"out_trade_no": row.out_trade_no})
-        context = {
-            "amount": yuan(row.amount_cents),
-            "code": _qr_code(page.url),
-            "page": page,
-            "return_url": f"{return_url}?{number}",
-        }
-        return _TEMPLATES.TemplateResponse(request, "scan_code.html", context)
+            return await _open_page(request, cashier, links, return_url)
+        except ShopError as error:
+            return _explain(request, error, return_url)
 
     async def notify(request: Request) -> Response:
         """Record a callback. It is answered after the commit."""
@@ -86,14 +69,44 @@ def application(
             Mount("/static", StaticFiles(directory=Path(__file__).with_name("static"))),
         ],
         middleware=[Middleware(SecurityHeaders, _POLICY)],
-        exception_handlers={ShopError: show_error, NotAnswering: _show_outage},
+        exception_handlers={ShopError: show_error},
     )
 
 
-def _show_outage(request: Request, error: Exception) -> Response:
-    """Log the cause, which can name addresses and settings, and hide it from the buyer."""
-    logger.warning("the payment page is not available: %s", error)
-    return PlainTextResponse(f"{TRY_AGAIN}.\n", 503)
+async def _open_page(
+    request: Request, cashier: Cashier, links: PaymentLinks, return_url: str
+) -> Response:
+    """Answer with a form that leads the browser to the gateway, or with a QR code."""
+    query = request.query_params
+    text = query.get("orderSn", "")
+    if not (text.isascii() and text.isdigit() and len(text) < 20):
+        raise Invalid("orderSn", f"must be an order number, got {text!r}")
+    links.verify(int(text), query.get("token", ""))
+    try:
+        row, page = await cashier.open(int(text), query.get("gateway", ""), query.get("trade", ""))
+    except PreconditionFailed:
+        # Nothing is left to pay, or not with this trade. The page of the order shows its status.
+        return RedirectResponse(f"{return_url}?{urlencode({'out_trade_no': text})}", 303)
+    if page.fields:
+        return _TEMPLATES.TemplateResponse(request, "pay_order.html", {"page": page})
+    context = {
+        "amount": yuan(row.amount_cents),
+        "code": _qr_code(page.url),
+        "page": page,
+        "trade": row.out_trade_no,
+        "return_url": f"{return_url}?{urlencode({'out_trade_no': row.out_trade_no})}",
+    }
+    return _TEMPLATES.TemplateResponse(request, "scan_code.html", context)
+
+
+def _explain(request: Request, error: ShopError, return_url: str) -> Response:
+    """Return the page of an error. An outage's cause can name addresses, so it is only logged."""
+    is_outage = isinstance(error, NotAnswering)
+    if is_outage:
+        logger.warning("the payment page is not available: %s", error)
+    text = error.for_user if is_outage else str(error)
+    context = {"text": text, "is_outage": is_outage, "return_url": return_url}
+    return _TEMPLATES.TemplateResponse(request, "error.html", context, status_of(error))
 
 
 def _qr_code(text: str) -> str:

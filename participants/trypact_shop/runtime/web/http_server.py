@@ -54,9 +54,14 @@ _CONTENT_SECURITY_POLICY = {
 }
 
 
+def status_of(error: Exception) -> int:
+    """Return the HTTP status of a ShopError."""
+    return _STATUSES.get(type(error), 500)
+
+
 def show_error(request: Request, error: Exception) -> Response:
     """Answer with the text of a ShopError; for `exception_handlers` of an application."""
-    return PlainTextResponse(f"{error}\n", _STATUSES.get(type(error), 500))
+    return PlainTextResponse(f"{error}\n", status_of(error))
 
 
 def bind(listen: str) -> socket.socket:

@@ -101,7 +101,11 @@ class OrderChanges:
     async def pay(
         self, order_id: int, pay_id: int, amount_cents: int, price_cents: int
     ) -> Refused | None:
-        """Record a payment, and deliver the goods; return the refusal."""
+        """Record a payment, and deliver the goods; return the refusal.
+
+        If the delivery is refused, another payment would be refused too. The order is then
+        cancelled before the answer, so that the caller's retry completes that after a crash.
+        """
         order = await self._find(order_id)
         if order is None:
             return Refused("order", "unknown_order", f"there is no order {order_id}")
@@ -109,7 +113,12 @@ class OrderChanges:
             # A pending order can lack the goods that the flow delivers.
             raise NotAnswering(f"order {order_id} is being created; retry the request")
         flow = Pay(order_id, order.buyer_user_id, Sale.of(order), pay_id, amount_cents, price_cents)
-        return await flow.run(self._client)
+        refused = await flow.run(self._client)
+        if refused is not None and refused.participant != "order":
+            reason = (refused.text or refused.code)[: checks.TEXT_CHARACTERS_MAX]
+            with callers.acting_for(callers.UNRESTRICTED):
+                await self.cancel(order_id, reason, refused_pay_id=pay_id)
+        return refused
 
     async def release_stock(self, order_id: int) -> bool:
         """Release the stock of an order if it is cancelled or missing; return whether it was."""
@@ -122,8 +131,8 @@ class OrderChanges:
             return False
         return await flow.run(self._client) is None
 
-    async def cancel(self, order_id: int, reason: str) -> Changed:
-        """Cancel an unpaid order."""
+    async def cancel(self, order_id: int, reason: str, refused_pay_id: int = 0) -> Changed:
+        """Cancel an unpaid order; see `CloseRequest` for `refused_pay_id`."""
         checks.text("reason", reason)
         order = await self._get(order_id)
         if order.status == order_pb2.ORDER_STATUS_PENDING:
@@ -142,6 +151,7 @@ class OrderChanges:
             order.money_paid_cents,
             order.coins_paid,
             callers.current().actor,
+            refused_pay_id,
         )
         order, refused = await self._run(flow)
         # A concurrent cancellation may have been first.
