@@ -25,7 +25,10 @@ def sign_in(page: Page, name: str = "") -> None:
     page.goto("/sign-in")
     page.get_by_label("Name").fill(name or new_name())
     page.get_by_label("Password").fill(PASSWORD)
-    page.get_by_role("button", name="Sign in" if name else "Create an account", exact=True).click()
+    with page.expect_navigation():
+        page.get_by_role(
+            "button", name="Sign in" if name else "Create an account", exact=True
+        ).click()
     expect(page.get_by_role("button", name="Sign out")).to_be_visible()
 
 
@@ -60,11 +63,16 @@ def expect_status(page: Page, status: str) -> None:
     expect(page.locator("h1 .status")).to_have_text(status)
 
 
+def fits_width(page: Page) -> bool:
+    """Whether the page needs no scrolling to the side."""
+    return not page.evaluate(_SIDEWAYS)
+
+
 def check(page: Page) -> None:
     """The page has no accessibility violation in both colour schemes, and fits its width."""
     page.evaluate(Axe().axe_script)
     violations = page.evaluate(_VIOLATIONS, {})
-    assert not page.evaluate(_SIDEWAYS)
+    assert fits_width(page)
     # The schemes differ only in their colours.
     is_dark = page.evaluate("matchMedia('(prefers-color-scheme: dark)').matches")
     page.emulate_media(color_scheme="light" if is_dark else "dark")

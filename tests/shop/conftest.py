@@ -137,9 +137,9 @@ def user(storefront: str) -> Iterator[StorefrontUser]:
 
 @pytest.fixture
 def seller(cluster: ShopCluster, user: StorefrontUser) -> StorefrontUser:
-    """A signed-in seller."""
+    """A seller who is signed in to the office, and to the shop as a buyer."""
     user.name = register_seller(cluster)
-    user.post("/sign-in", name=user.name, password=PASSWORD)
+    user.post("/sign-in", name=user.name, password=PASSWORD, next="/cart")
     return user
 
 

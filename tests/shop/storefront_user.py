@@ -3,6 +3,7 @@
 import html
 import itertools
 import re
+from typing import Any
 
 import httpx
 from trypact_shop.demo.cluster import ShopCluster
@@ -56,7 +57,21 @@ class StorefrontUser:
         return self._show(self.http.get(path))
 
     def post(self, path: str, **fields: str) -> str:
-        return self._show(self.http.post(path, data=fields | {"form_token": self.token()}))
+        return self._show(self.send(path, fields | {"form_token": self.token()}))
+
+    def click(self, label: str, **typed: str) -> str:
+        """Send the last form of the page with this button: its hidden fields, and those typed."""
+        button = re.compile(f"<button([^>]*)>{re.escape(label)}</button>")
+        *_, form = filter(button.search, re.findall("<form.*?</form>", self.page, re.DOTALL))
+        fields: dict[str, list[str]] = {}
+        for tag in (*re.findall('<input type="hidden"[^>]*', form), *button.findall(form)):
+            for name, value in re.findall('name="([^"]*)" value="([^"]*)"', tag):
+                fields.setdefault(name, []).append(html.unescape(value))
+        (path,) = re.findall('^<form[^>]* action="([^"]*)"', form) or [self.path]
+        return self._show(self.send(path, fields | typed))
+
+    def send(self, path: str, fields: dict[str, Any]) -> httpx.Response:
+        return self.http.post(path, data=fields)
 
     def register(self) -> None:
         """Create an account, which signs the user in."""

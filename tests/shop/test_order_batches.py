@@ -45,7 +45,7 @@ def test_batch_gives_the_last_piece_to_one_order(harness_of: HarnessOf) -> None:
 
     assert isinstance(expected["a"], Ok)
     assert isinstance(expected["b"], Ok)
-    assert expected["c"] == Refused("out_of_stock: tea has 0 left, 1 were requested")
+    assert expected["c"] == Refused("out_of_stock: tea is sold out")
     stock = [row for row in harness.rows("stock")["stock"] if row["sku_id"] == 1]
     assert sum(row["available"] for row in stock) == 0
     assert sum(row["reserved"] for row in stock) == 7
@@ -57,7 +57,7 @@ def test_refused_order_in_a_batch_reserves_nothing(harness_of: HarnessOf) -> Non
 
     expected = _answers(harness, "try", "reserve", orders)
 
-    assert expected["a"] == Refused("out_of_stock: tea has 0 left, 7 were requested")
+    assert expected["a"] == Refused("out_of_stock: tea is sold out")
     assert isinstance(expected["b"], Ok)
     assert expected["c"] == Refused("already_reserved: order 2 has a stock work order")
 

@@ -56,7 +56,7 @@ def test_inventory_refuses_the_whole_order_when_one_line_is_short(harness_of: Ha
     request = _reserve(8)
     request["lines"].insert(0, {"sku_id": 2, "quantity": 1})
     reason = harness.refusal_of("try", "reserve", request)
-    assert reason == "out_of_stock: tea has 7 left, 8 were requested"
+    assert reason == "out_of_stock: tea has only 7 pieces left"
     assert harness.rows() == before
 
 
@@ -571,7 +571,7 @@ def test_order_refuses_large_orders_blocked_buyers_and_used_numbers(harness_of: 
     harness = harness_of(harnesses.ORDER)
     many = harnesses.an_order(quantity=101)
     assert harness.refusal_of("try", "create", many, "a") == (
-        "order_limit: 101 pieces; one order may have 100 at most"
+        "order_limit: one order can have at most 100 pieces, not 101"
     )
     blocked = harnesses.an_order(buyer=13)
     assert harness.refusal_of("try", "create", blocked, "b") == (

@@ -272,13 +272,13 @@ def test_pages_are_closed_to_other_roles(
     user: StorefrontUser, seller: StorefrontUser, platform: StorefrontUser
 ) -> None:
     for path in ("/office", "/office/ship", "/office/prices", "/office/returns", "/office/stock"):
-        platform.open(path)
-        assert (platform.status, "Only sellers" in platform.page) == (403, True)
+        assert "Sign in to the office" in platform.open(path)
     for path in ("/platform/returns", "/platform/payments", "/platform/settlements"):
-        seller.open(path)
-        assert (seller.status, "Only the platform" in seller.page) == (403, True)
+        assert "Sign in to the platform" in seller.open(path)
     seller.post("/sign-out")
     user.register()
     for path in ("/office/ship", "/platform/payments"):
+        user.post("/sign-in", name=user.name, password=PASSWORD, next=path)
+        assert (user.path, "Office" in user.page) == ("/", False)
         user.open(path)
-        assert (user.status, "Office" in user.page) == (403, False)
+        assert user.path == "/sign-in"

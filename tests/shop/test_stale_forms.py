@@ -7,6 +7,7 @@ from trypact_shop.contracts.errors import OUTDATED
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.v1 import balance_pb2, inventory_pb2, order_pb2, warehouse_pb2
 
+from tests.shop.delivery import deliver
 from tests.shop.storefront_user import StorefrontUser
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
@@ -40,7 +41,8 @@ def test_old_form_refunds_nothing_when_a_parcel_has_left_since(
     )
     parcel.contents.lines.add(sku_id=goods.sku_id, quantity=1)
     assert not cluster.order.ShipOrder(parcel, timeout=TIMEOUT).HasField("refusal")
-    (version,) = re.findall(r'name="version" value="(\d+)"><button[^>]*>Cancel and', seller.page)
+    assert "Cancel and refund" in seller.page
+    version = seller.hidden("version")
 
     seller.post(seller.path, action="refund", version=version)
 
@@ -105,6 +107,43 @@ def test_old_forms_are_rejected_in_the_words_of_a_buyer(
         "return": "This step is not possible, because the order is paid.",
         "delete": "This step is not possible, because the order is paid.",
     }
+
+
+def test_old_form_of_a_return_names_the_pieces_that_are_left(
+    cluster: ShopCluster, seller: StorefrontUser, goods: Buyer
+) -> None:
+    order = open_paid_order(cluster, seller, goods)
+    old = {name: seller.hidden(name) for name in ("item", "version", "shop_order_id")}
+    seller.post(seller.path, action="refund_pieces", pieces="1", **old)
+    deliver(cluster, order)
+
+    seller.post(seller.path, action="return", pieces="2", reason="damaged", **old)
+
+    assert seller.problem() == "You have chosen 2 pieces, but the order has only 1 left."
+
+
+@pytest.mark.parametrize("other", ["shipped", "refunded"])
+def test_one_button_refunds_the_rest_when_the_order_of_one_shop_has_ended(
+    cluster: ShopCluster, seller: StorefrontUser, goods: Buyer, other: str
+) -> None:
+    request = goods.request(buyer_user_id=seller.pay_in(cluster), coupon_ids=[])
+    for _ in range(2):
+        request.lines.add(sku_id=Buyer(cluster, shop_id=12).sku_id, quantity=2)
+    order = goods.submit(request)
+    first, path = order.shops[0], f"/orders/{order.order_id}"
+    if other == "shipped":
+        parcel = {"express_company": "SF", "parcel_number": "SF1"}
+        seller.post("/office/ship", shop_order_id=str(first.order_id), **parcel)
+    else:
+        pieces = {"item": str(first.items[0].order_id), "pieces": "2"}
+        seller.post(path, action="refund_pieces", version=str(order.version), **pieces)
+    label = "Refund the goods that have not left" if other == "shipped" else "Refund the rest"
+    seller.open(path)
+
+    seller.click(label)
+
+    assert seller.notice() == "¥32.00 has been refunded."
+    assert label not in seller.page
 
 
 def test_old_retry_claims_no_new_order_when_the_order_was_cancelled_since(
@@ -174,12 +213,15 @@ def test_history_lists_each_change_of_the_price_or_the_shipping_fee(
     assert re.findall(r"<li>\s*([^<\n]+?)\s*<small>", history) == [*["Price changed"] * 2, "Placed"]
 
 
-def test_each_change_of_an_order_is_confirmed(user: StorefrontUser, goods: Buyer) -> None:
+def test_each_change_of_an_order_is_offered_alone_and_confirmed(
+    user: StorefrontUser, goods: Buyer
+) -> None:
     user.register()
     user.place_order(goods)
     notices = [user.notice()]
 
     for action in ("cancel", "delete", "restore"):
+        assert re.findall('name="action" value="([a-z]+)"', user.page) == [action]
         user.post(user.path, action=action)
         notices.append(user.notice().partition(".")[0] + ".")
 

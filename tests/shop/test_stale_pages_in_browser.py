@@ -1,16 +1,28 @@
 """The storefront in Chromium with old forms, double clicks, the Back button and outages."""
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import httpx
 import pytest
 from playwright.sync_api import Locator, Page, Route, expect
-from trypact_shop.demo.cluster import ShopCluster
+from trypact_shop.demo.cluster import ShopCluster, wait_for
+from trypact_shop.sandbox import buyer as gateway
 from trypact_shop.v1 import order_pb2
 
-from tests.shop.browser import NARROW, Open, check, expect_status, open_order, open_session, pay
-from tests.shop.storefront_user import StorefrontUser
+from tests.shop.browser import (
+    NARROW,
+    Open,
+    check,
+    expect_status,
+    fits_width,
+    open_order,
+    open_session,
+    pay,
+    sign_in,
+)
+from tests.shop.storefront_user import StorefrontUser, register_platform
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["browser"], indirect=True)]
@@ -115,23 +127,120 @@ def test_browser_pays_a_part_from_the_balance_and_goes_back_through_the_checkout
     goods.wait_for_stock((9, 1, 0))
 
 
-def test_browser_runs_the_form_of_a_sample_account_after_a_sign_in_in_another_tab(
-    sample_shop: str, open_shop: Open
+def test_browser_keeps_the_buyer_of_a_tab_when_another_tab_signs_in_as_the_platform(
+    cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
-    page = open_shop(f"{sample_shop}/addresses")
-    page.get_by_role("button", name="Continue as buyer1").click()
-    form = page.locator("form", has_text="New address")
-    for name, text in RECIPIENT.items():
-        form.locator(f"[name={name}]").fill(text)
+    user.register()
+    user.post("/cart", sku_id=str(goods.sku_id), add="1")
+    user.post("/addresses", **RECIPIENT)
+    page = open_as(open_shop, user, "/checkout")
     other = page.context.new_page()
-    other.goto(f"{sample_shop}/sign-in")
-    other.get_by_role("button", name="Continue as platform").click()
-    expect(other.locator(".user")).to_have_text("platform")
+    sign_in(other, register_platform(cluster))
 
-    form.get_by_role("button", name="Save").click()
+    click_twice(page.get_by_role("button", name="Place order"))
+    expect(page.get_by_role("status")).to_have_text("Your order is placed.")
+    pay(page)
+    expect_status(page, "Paid")
+    other.get_by_role("button", name="Sign out").click()
+    expect(other.get_by_role("status")).to_have_text("You are signed out of the platform.")
+    click_twice(page.get_by_role("button", name="Cancel and refund"))
 
-    expect(page.get_by_role("status")).to_have_text("The address is saved.")
-    expect(page.locator(".user")).to_have_text("buyer1")
+    expect(page.get_by_role("status")).to_have_text("¥8.00 has been refunded.")
+    expect(page.locator(".user")).to_have_text(user.name)
+
+
+def test_browser_keeps_the_input_of_the_checkout_when_the_price_changes_or_the_page_reloads(
+    cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    user.pay_in(cluster)
+    user.post("/cart", sku_id=str(goods.sku_id), add="1")
+    for address in ("Old Road 1", "New Road 2"):
+        user.post("/addresses", **RECIPIENT | {"address": address})
+    page = open_as(open_shop, user, "/checkout")
+    amount, note = page.get_by_label("Amount from the balance"), page.get_by_label("Note to the")
+    held: list[Route] = []
+    page.get_by_label("Use the balance").check()
+    expect(page.locator("#sums")).to_contain_text("To pay¥0.00")
+    page.route("**/checkout?*", lambda route: held.append(route), times=1)
+
+    amount.fill("2")
+    page.get_by_label("Old Road 1").check()
+    note.fill("Ring twice")
+    # Playwright calls the route's handler only during one of its own calls.
+    wait_for("the price is requested", lambda: page.title() and held, TIMEOUT)
+    held[0].continue_()
+    expect(page.locator("#sums")).to_contain_text("To pay¥6.00")
+    expect(note).to_be_focused()
+    page.reload()
+    expect(amount).to_have_value("2")
+    # The click leaves the amount, so it precedes the new price.
+    amount.fill("3")
+    page.get_by_role("button", name="Place order").click()
+
+    expect(page.locator("#order")).to_contain_text("¥5.00 to pay")
+    expect(page.locator("aside")).to_contain_text(re.compile(r"Old Road 1\s+Your note: Ring twice"))
+
+
+@pytest.mark.soak
+def test_browser_shows_the_cart_of_another_tab_before_it_places_the_order(
+    cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    user.pay_in(cluster)
+    user.post("/cart", sku_id=str(goods.sku_id), add="1")
+    user.post("/addresses", **RECIPIENT)
+    page = open_as(open_shop, user, "/checkout?balance=yes")
+    page.get_by_label("Note to the seller").fill("Ring twice")
+    user.post("/cart", sku_id=str(goods.sku_id), add="1")
+
+    page.get_by_label("Amount from the balance").fill("3")
+    page.get_by_role("button", name="Place order").click()
+
+    expect(page.locator("#sums")).to_contain_text("To pay¥13.00")
+    expect(page.get_by_label("Note to the seller")).to_have_value("Ring twice")
+    assert "There are no orders" in user.open("/orders")
+
+
+@pytest.mark.soak
+def test_browser_leaves_the_spent_code_of_wechat_after_a_wrong_amount(
+    open_shop: Open, user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    page = open_order(open_shop, user, goods)
+    page.get_by_role("link", name="Pay with WeChat").click()
+    cashier = page.get_by_role("link", name="Open the sandbox's cashier").get_attribute("href")
+
+    gateway.pay(str(cashier), "amount")
+
+    expect(page.locator("#order .notice")).to_contain_text("was refunded")
+    expect(page.locator("section", has_text="Payments").locator("li")).to_have_count(1)
+
+
+@pytest.mark.soak
+def test_browser_fits_long_addresses_and_whole_amounts_on_a_phone(
+    cluster: ShopCluster, open_shop: Open, seller: StorefrontUser
+) -> None:
+    goods = Buyer(cluster, price_cents=123_456)
+    seller.post("/addresses", **RECIPIENT | {"name": "N" * 64, "address": "Lane" * 60})
+    seller.post("/cart", sku_id=str(goods.sku_id), add="1")
+    page = open_as(open_shop, seller, "/checkout", viewport={"width": 360, "height": 800})
+    assert fits_width(page)
+    page.get_by_role("button", name="Place order").click()
+    pay(page)
+    expect_status(page, "Paid")
+    assert fits_width(page)
+    sign_in(page, register_platform(cluster))
+    for path in ("/office/orders", "/office/ship", "/platform/settlements", "/platform/payments"):
+        page.goto(path)
+        assert fits_width(page), path
+
+    lines = """(cell) => {
+        const range = new Range();
+        range.selectNodeContents(cell);
+        return range.getClientRects().length;
+    }"""
+    assert page.get_by_role("cell", name="¥1,234.56").evaluate(lines) == 1
 
 
 @pytest.mark.soak

@@ -281,7 +281,7 @@ def test_storefront_shows_a_refused_order_and_keeps_the_cart(
     user.post("/checkout", token=user.hidden("token"), **RECIPIENT)
 
     assert user.path == "/cart"
-    reason = "The order was refused: tea has 9 left, 10 were requested."
+    reason = "The order was refused: tea has only 9 pieces left."
     assert reason in user.page
     assert f'value="{goods.sku_id}"' in user.page
     (order,) = re.findall(r'"(/orders/\d+)"', user.open("/orders"))
@@ -419,7 +419,7 @@ def test_storefront_rejects_numbers_out_of_range(user: StorefrontUser, goods: Bu
     user.register()
 
     user.post("/cart", sku_id=str(goods.sku_id), add="9" * 15)
-    assert "out of range" in user.page
+    assert "is too much. Enter at most" in user.page
     for order_id in ("9" * 16, "9" * 30, "x"):
         assert f"There is no order {order_id}." in user.open(f"/orders/{order_id}")
         assert user.status == 404
@@ -681,9 +681,9 @@ def test_storefront_refunds_single_pieces(
     fields = {name: user.hidden(name) for name in names} | {"action": "refund_pieces"}
 
     user.post(user.path, **fields, pieces="3000000000")
-    assert (user.status, "3000000000 is out of range" in user.problem()) == (422, True)
+    assert (user.status, "chosen 3000000000 pieces" in user.problem()) == (422, True)
     user.post(user.path, **fields, pieces="4")
-    assert (user.status, "4 is out of range" in user.problem()) == (422, True)
+    assert user.problem() == "You have chosen 4 pieces, but the order has only 3 left."
     assert 'name="pieces" min="0" max="3" value="4"' in user.page
     user.post(user.path, **fields, pieces="0")
     assert user.problem() == "Choose at least one piece."

@@ -82,7 +82,7 @@ def test_storefront_refuses_or_completes_orders_when_the_platform_stops_services
     platform.post("/sign-in", name=seed.PLATFORM, password=seed.PASSWORD)
     stop = {"service": "balance", "action": "stop"}
     buyer.post(PANEL, **stop)
-    assert (buyer.status, platform.http.post(PANEL, data=stop).status_code) == (403, 403)
+    assert (buyer.path, platform.http.post(PANEL, data=stop).status_code) == ("/sign-in", 403)
     assert buyer.http.get("/", headers={"Host": "rebound.example"}).status_code == 421
     platform.post(PANEL, service="order", action="stop")
     assert (platform.status, states(platform)) == (422, ["running", "running"])

@@ -372,14 +372,13 @@ def test_browser_sells_by_keyboard(open_shop: Open, goods: Buyer) -> None:
 
 
 def test_browser_keeps_focus_and_scroll_position_when_a_form_reloads_its_page(
-    cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
+    open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
     user.register()
-    user.pay_in(cluster)
     page = open_shop("about:blank", viewport={"width": 400, "height": 250})
     open_session(page, user)
-    add = f"#add-{goods.sku_id}"
-    for path, control in {"/": add, "/cart": add, "/checkout": "#balance"}.items():
+    control = f"#add-{goods.sku_id}"
+    for path in ("/", "/cart"):
         page.goto(path)
         page.locator(control).focus()
         top = page.evaluate("scrollY")

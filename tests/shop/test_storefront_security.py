@@ -13,6 +13,7 @@ from trypact_shop.participants import payment
 from trypact_shop.storefront.app import storefront as application
 from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Services
+from trypact_shop.storefront.sign_ins import SHOP
 from trypact_shop.storefront.site import FOLDER
 
 from tests.shop.storefront_user import (
@@ -79,13 +80,11 @@ def test_form_of_another_account_never_runs_for_the_user_who_has_signed_in_since
     assert "You are signed out" in user.http.post("/sign-out", data={"form_token": of_first}).text
 
 
-def test_tab_from_before_the_latest_sign_out_signs_out_but_no_other_site_does(
+def test_tab_with_an_expired_form_signs_out_but_no_other_site_does(
     user: StorefrontUser,
 ) -> None:
     user.register()
-    form = {"form_token": user.token()}
-    user.post("/sign-out")
-    user.register()
+    form = {"form_token": "from before a restart"}
 
     def sign_out_from(site: str) -> httpx.Response:
         return user.http.post("/sign-out", data=form, headers={"sec-fetch-site": site})
@@ -152,11 +151,15 @@ def test_storefront_sends_security_headers_with_every_response(
     assert headers["cache-control"] == ("no-cache" if "static" in path else "no-store")
 
 
-async def test_storefront_protects_the_session_cookie(
+async def test_storefront_protects_its_cookies(
     guest: httpx.AsyncClient, user: StorefrontUser
 ) -> None:
-    cookie = (await guest.get("/sign-in")).headers["set-cookie"].lower()
-    assert {"httponly", "samesite=lax", "secure"} <= set(cookie.split("; "))
+    page = await guest.get("/sign-in")
+    form = {"name": new_name(), "password": PASSWORD, "register": "yes"}
+    signed_in = await guest.post("/sign-in", data=form | {"form_token": token_of(page.text)})
+    for response in (page, signed_in.history[0]):
+        cookie = response.headers["set-cookie"].lower()
+        assert {"httponly", "samesite=lax", "secure"} <= set(cookie.split("; "))
     plain = user.http.get("/sign-in").headers["set-cookie"].lower()
     assert {"httponly", "samesite=lax"} <= set(plain.split("; "))
 
@@ -184,7 +187,7 @@ async def test_storefront_rejects_a_copied_cookie_when_its_sign_in_has_ended(
     user: StorefrontUser, guest: httpx.AsyncClient, path: str
 ) -> None:
     user.register()
-    copied = {"cookie": f"session={user.http.cookies['session']}"}
+    copied = {"cookie": f"{SHOP.cookie}={user.http.cookies[SHOP.cookie]}"}
 
     def status() -> int:
         url = user.http.base_url.join("/orders")
@@ -232,8 +235,8 @@ async def test_storefront_survives_hostile_values(
     if role != "buyer":
         name = register_seller(cluster) if role == "office" else register_platform(cluster)
     token = token_of((await guest.get("/sign-in")).text)
-    await guest.post("/sign-in", data={"name": name, "password": PASSWORD, "form_token": token})
-    assert (await guest.get("/orders")).status_code == 200
+    form = {"name": name, "password": PASSWORD, "next": "/orders", "form_token": token}
+    assert (await guest.post("/sign-in", data=form)).url.path == "/orders"
     paths = [
         path
         for path in paths_of(
@@ -242,7 +245,7 @@ async def test_storefront_survives_hostile_values(
         if path.startswith(f"/{role}" if role != "buyer" else "/")
     ]
     # /sign-out comes last, because the other paths need the sign-in.
-    paths.sort(key=lambda path: path.startswith("/sign-"))
+    paths.sort(key=lambda path: "/sign-" in path)
 
     assert await find_faults(guest, paths, FOLDER, requests_max) == {}
 

@@ -52,8 +52,8 @@ class Tour:
 
     def check_out_with_balance(self) -> None:
         self.check_out()
-        with self.buyer.expect_navigation():
-            self.buyer.get_by_label("Use the balance").check()
+        self.buyer.get_by_label("Use the balance").check()
+        expect(self.buyer.locator("#sums")).to_contain_text("Balance")
 
     def open_cashier(self) -> None:
         self.check_out()
@@ -154,7 +154,7 @@ def test_tour_places_an_order_on_the_second_try_in_one_browser(tour: Tour, page:
     tab.get_by_role("button", name="Continue as platform").click()
     replace(tour, services=tab).change("Start", "balance")
     expect(tour.buyer.get_by_text("Stopped: the balance service")).to_have_count(0)
-    tour.buyer.get_by_role("button", name="Try again").click()
+    tour.buyer.get_by_role("button", name="Try again").dblclick()
 
     expect(tour.buyer.locator("h1 .status")).to_have_text("Paid")
 

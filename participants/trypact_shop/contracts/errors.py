@@ -48,6 +48,11 @@ def status_text(name: str) -> str:
     return _STATUS_TEXTS.get(name) or name.lower().replace("_", " ")
 
 
+def pieces_text(count: int) -> str:
+    """Return a number of pieces for users: "1 piece"."""
+    return "1 piece" if count == 1 else f"{count} pieces"
+
+
 def label(field: str) -> str:
     """Return the name of a request's field for users."""
     return _LABELS.get(field) or field.removesuffix("_cents").replace("_", " ").replace(".", " ")

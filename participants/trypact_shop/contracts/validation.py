@@ -8,7 +8,7 @@ from functools import cache, partial
 from typing import Annotated, Any, get_type_hints
 
 from trypact_shop.contracts.amounts import yuan
-from trypact_shop.contracts.errors import Invalid, label
+from trypact_shop.contracts.errors import Invalid, label, pieces_text
 
 # Limits of requests to the shop; business rules (such as how many pieces one
 # order may have) are settings of the participant that owns them.
@@ -37,13 +37,32 @@ def whole(field: str, value: Any, least: int, most: int) -> None:
     if is_whole and least <= value <= most:
         return
     if is_whole:
-        raise _out_of_range(field, str(value), f"{least} and {most}")
+        raise _out_of_range(field, value, least, most, str)
     raise Invalid(field, f"must be a whole number from {least} to {most}, got {value!r}")
 
 
-def _out_of_range(field: str, value: str, bounds: str) -> Invalid:
-    for_user = f"{value} is out of range. Enter a value between {bounds}"
-    return Invalid(field, f"must be between {bounds}, got {value}", for_user=for_user)
+def _out_of_range(
+    field: str, value: int, least: int, most: int, text_of: Callable[[int], str], unit: str = ""
+) -> Invalid:
+    got = f"{text_of(value)}{unit}"
+    if value < least:
+        for_user = f"{got} is too little. Enter at least {text_of(least)}{unit}"
+    else:
+        for_user = f"{got} is too much. Enter at most {text_of(most)}{unit}"
+    bounds = f"{text_of(least)} and {text_of(most)}{unit}"
+    return Invalid(field, f"must be between {bounds}, got {got}", for_user=for_user)
+
+
+def pieces_left(field: str, count: int, left: int) -> None:
+    """Raise Invalid unless a refund or a return has from 1 to the `left` pieces of its item."""
+    if count > left:
+        for_user = (
+            f"You have chosen {pieces_text(count)}, but the order has only {left} left"
+            if left
+            else "All pieces of these goods have been refunded already"
+        )
+        raise Invalid(field, f"must be between 1 and {left}, got {count}", for_user=for_user)
+    whole(field, count, 1, left)
 
 
 def identity(field: str, value: object) -> None:
@@ -54,7 +73,7 @@ def identity(field: str, value: object) -> None:
 def cents(field: str, value: int, least: int = 1, most: int = CENTS_MAX) -> None:
     """Raise Invalid unless the value is an amount of money in cents. The reason is in yuan."""
     if not least <= value <= most:
-        raise _out_of_range(field, f"{yuan(value)} yuan", f"{yuan(least)} and {yuan(most)} yuan")
+        raise _out_of_range(field, value, least, most, yuan, " yuan")
 
 
 def order_total(goods_cents: int, shipping_cents: int) -> None:

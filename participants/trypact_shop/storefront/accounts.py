@@ -1,12 +1,16 @@
 """The page that signs users in and out."""
 
+from functools import partial
+
 from starlette.responses import Response
 from starlette.routing import Route
 
 from trypact_shop import seed
+from trypact_shop.storefront.filters import status
 from trypact_shop.storefront.limits import SignInLimit
 from trypact_shop.storefront.services import Rejected
-from trypact_shop.storefront.site import Access, Site, Visit, local_path, number
+from trypact_shop.storefront.sign_ins import AREAS, SHOP, User, area_of
+from trypact_shop.storefront.site import Site, Visit, local_path, number
 from trypact_shop.v1 import member_pb2
 
 # The accounts of the sample data: buyers by their id, sellers by their shop.
@@ -16,15 +20,6 @@ SAMPLES = {
     "platform": seed.PLATFORM,
     "password": seed.PASSWORD,
 }
-SAMPLE_NAMES = frozenset(
-    (
-        *(buyer.name for buyer in seed.buyers(seed.ACCOUNTS)),
-        *(shop.seller for shop in seed.SHOPS),
-        seed.PLATFORM,
-    )
-)
-# The first page of each role that has an office.
-_OFFICES = {"seller": "/office/ship", "platform": "/platform/returns"}
 
 
 class Accounts:
@@ -36,39 +31,60 @@ class Accounts:
 
     def routes(self) -> list[Route]:
         """Return the routes."""
+        page = partial(self._site.page, show=self._show, is_public=True)
         return [
-            self._site.page("/sign-in", self._show, self._sign_in, Access.EVERYONE),
-            self._site.page(
-                "/sign-out", self._show, self._sign_out, Access.EVERYONE, accepts_expired=True
+            page("/sign-in", act=self._sign_in),
+            *(
+                page(f"{area.prefix}/sign-out", act=self._sign_out, accepts_expired=True)
+                for area in AREAS.values()
             ),
         ]
 
     async def _show(self, visit: Visit) -> Response:
-        following = visit.text("next") or visit.request.query_params.get("next", "/")
-        return await self._site.render(visit, "sign_in.html", next=local_path(following))
+        path = local_path(visit.text("next") or visit.request.query_params.get("next", "/"))
+        return await self._site.render(visit, "sign_in.html", next=path, next_area=area_of(path))
 
     async def _sign_in(self, visit: Visit) -> Response:
-        """Sign in or create an account. Then add the item that the guest has chosen to the cart."""
+        """Sign in to the area of the account's role, and to the shop if the next page is there."""
+        user = await self._authenticate(visit)
+        path, own = local_path(visit.text("next")), AREAS[user.role]
+        if path == SHOP.home or area_of(path) not in (own, SHOP):
+            path = own.home
+        if area_of(path) is SHOP:
+            await self._add_chosen(visit, user)
+        response = visit.redirect(path)
+        for area in {own, area_of(path)}:
+            self._site.sign_ins.start(visit.request, response, area, user)
+        return response
+
+    async def _authenticate(self, visit: Visit) -> User:
+        """Return the user of a form's name and password, or create that account."""
         address = visit.request.client.host if visit.request.client else ""
         if wait_s := self._limit.begin(address):
             raise Rejected(f"There were too many failed attempts. Try again in {wait_s} seconds.")
-        services = self._site.services
+        member = self._site.services.member
         name, password = visit.text("name"), str(visit.form.get("password", ""))
-        user: member_pb2.RegisterResponse | member_pb2.SignInResponse
+        account: member_pb2.RegisterResponse | member_pb2.SignInResponse
         if "register" in visit.form:
-            account = member_pb2.RegisterRequest(name=name, password=password)
-            user = await services.member.Register(account)
+            account = await member.Register(
+                member_pb2.RegisterRequest(name=name, password=password)
+            )
         else:
-            attempt = member_pb2.SignInRequest(name=name, password=password)
-            user = await services.member.SignIn(attempt)
+            account = await member.SignIn(member_pb2.SignInRequest(name=name, password=password))
         self._limit.succeed(address)
-        sku_id = number(str(visit.request.session.get("chosen", "")))
-        self._site.sign_in(visit, name, user)
-        if sku_id:
-            await services.change_cart_item(user.user_id, sku_id, add=1)
-        path = local_path(visit.text("next"))
-        return visit.redirect(_OFFICES.get(visit.user.role, path) if path == "/" else path)
+        return User(account.user_id, name, status(account, "role"), tuple(account.shop_ids))
+
+    async def _add_chosen(self, visit: Visit, user: User) -> None:
+        """Put the goods that a guest has chosen into the cart, once even after a double click."""
+        if sku_id := number(str(visit.request.session.pop("chosen", ""))):
+            services = self._site.services
+            if all(item.sku_id != sku_id for item in await services.cart(user.user_id)):
+                await services.change_cart_item(user.user_id, sku_id, add=1)
 
     async def _sign_out(self, visit: Visit) -> Response:
-        self._site.sign_out(visit.request)
-        return visit.redirect("/", "You are signed out.")
+        """End all sign-ins of the page's account in this browser. Other accounts stay signed in."""
+        request, sign_ins = visit.request, self._site.sign_ins
+        for area in AREAS.values():
+            if sign_ins.user_of(request, area).user_id == visit.user.user_id:
+                sign_ins.end(request, area)
+        return visit.redirect("/", f"You are signed out of the {area_of(request.url.path).name}.")

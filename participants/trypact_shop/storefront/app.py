@@ -13,7 +13,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from trypact_shop.runtime.web.http_server import SecurityHeaders
-from trypact_shop.storefront.accounts import SAMPLE_NAMES, SAMPLES, Accounts
+from trypact_shop.storefront.accounts import SAMPLES, Accounts
 from trypact_shop.storefront.addresses import Addresses
 from trypact_shop.storefront.control import Control
 from trypact_shop.storefront.office import Office
@@ -21,6 +21,7 @@ from trypact_shop.storefront.orders import Orders
 from trypact_shop.storefront.platform import Platform
 from trypact_shop.storefront.services import Services
 from trypact_shop.storefront.shopping import Shopping
+from trypact_shop.storefront.sign_ins import SignInCookies
 from trypact_shop.storefront.site import FOLDER, Site
 
 
@@ -41,13 +42,13 @@ def storefront(
         services: the shop's services.
         payment_url: the public URL of the payment participant.
         console_url: the URL of the coordinator's console, for links to transactions.
-        https: whether browsers reach the pages by HTTPS; the session cookie is Secure then.
+        https: whether browsers reach the pages by HTTPS; the cookies are Secure then.
         sample_accounts: whether pages have sign-in forms with the password of the sample accounts.
         control: stops and starts services; without it, the platform has no such page.
     """
     samples = SAMPLES if sample_accounts else None
-    names = SAMPLE_NAMES if sample_accounts else ()
-    site = Site(services, control, names, console_url=console_url, samples=samples)
+    sign_ins = SignInCookies(https=https)
+    site = Site(services, control, sign_ins, console_url=console_url, samples=samples)
 
     async def show_http_error(request: Request, error: Exception) -> Response:
         assert isinstance(error, HTTPException)  # noqa: S101 (the handler's type)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote, unquote
 
-from starlette.datastructures import FormData
+from starlette.datastructures import URL, FormData
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
@@ -20,8 +20,8 @@ from trypact_shop.storefront.limits import REPLIES_MAX, SUBMISSIONS_MAX
 
 # The field of each form, and its name in templates.
 TOKEN_FIELD = "form_token"  # noqa: S105
-# The random id of a browser, in its session. It outlasts a sign-in, but not a sign-out.
-BROWSER = "browser"
+# The random id of a browser, in its session.
+_BROWSER = "browser"
 # The keys of the session that the next page shows once.
 NOTICE_KEYS = ("notice", "is_toast", "next_page")
 _REPLY = "reply"
@@ -92,7 +92,8 @@ class Replies:
     """Delivers the page that answers a form with a redirect and a GET request.
 
     Browsers may not store the pages, so Back and Reload could not show the response to a POST
-    request. They show the current page of that address instead.
+    request. They show the current page of that address instead, or of the address that the
+    response names in `Content-Location`.
     """
 
     def __init__(self) -> None:
@@ -104,7 +105,8 @@ class Replies:
             return response
         reply = secrets.token_urlsafe(6)
         _remember(self._waiting, (_browser(request), reply), response, REPLIES_MAX)
-        return RedirectResponse(f"{quote(request.scope['path'])}?{_REPLY}={reply}", 303)
+        address = URL(response.headers.get("content-location") or quote(request.scope["path"]))
+        return RedirectResponse(address.include_query_params(**{_REPLY: reply}), 303)
 
     def take(self, request: Request) -> Response | None:
         """Return the page to which a redirect has led, only the first time."""
@@ -114,7 +116,7 @@ class Replies:
 
 
 def _browser(request: Request) -> str:
-    return str(request.session.setdefault(BROWSER, secrets.token_urlsafe()))
+    return str(request.session.setdefault(_BROWSER, secrets.token_urlsafe()))
 
 
 def _remember[ValueT](

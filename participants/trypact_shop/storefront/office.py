@@ -8,7 +8,7 @@ from trypact_shop.storefront import work
 from trypact_shop.storefront.filters import money
 from trypact_shop.storefront.returns import Returns
 from trypact_shop.storefront.services import check_accepted
-from trypact_shop.storefront.site import Access, Pages, Visit, number, order_number, redirect
+from trypact_shop.storefront.site import Pages, Visit, number, order_number, redirect
 from trypact_shop.v1 import inventory_pb2, order_pb2, rating_pb2
 
 
@@ -17,16 +17,15 @@ class Office(Pages):
 
     def routes(self) -> list[Route]:
         """Return the routes."""
-        sellers = Access.SELLERS
         return [
             redirect("/office", "/office/ship"),
-            self._site.page("/office/ship", self._show_ship, self._ship, sellers),
-            self._site.page("/office/orders", self._show_orders, self._note, sellers),
-            self._site.page("/office/codes", self._show_codes, self._redeem, sellers),
-            self._site.page("/office/prices", self._show_prices, self._reprice, sellers),
-            *Returns(self._site, "/office/returns", sellers).routes(),
-            self._site.page("/office/ratings", self._show_ratings, self._answer_rating, sellers),
-            self._site.page("/office/stock", self._show_stock, self._add_stock, sellers),
+            self._site.page("/office/ship", self._show_ship, self._ship),
+            self._site.page("/office/orders", self._show_orders, self._note),
+            self._site.page("/office/codes", self._show_codes, self._redeem),
+            self._site.page("/office/prices", self._show_prices, self._reprice),
+            *Returns(self._site, "/office/returns").routes(),
+            self._site.page("/office/ratings", self._show_ratings, self._answer_rating),
+            self._site.page("/office/stock", self._show_stock, self._add_stock),
         ]
 
     async def _show_ship(self, visit: Visit) -> Response:

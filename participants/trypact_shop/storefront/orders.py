@@ -9,15 +9,24 @@ from grpc.aio import AioRpcError
 from starlette.responses import Response
 from starlette.routing import Route
 
-from trypact_shop.storefront.filters import money
+from trypact_shop.contracts.business import business_of
+from trypact_shop.contracts.order import waiting_pieces
+from trypact_shop.storefront.filters import delivery, money, status
 from trypact_shop.storefront.next_steps import next_steps
 from trypact_shop.storefront.returns import show_snapshots
 from trypact_shop.storefront.services import UNKNOWN_OUTCOME, Rejected, check_accepted
 from trypact_shop.storefront.shopping import placed_notice
-from trypact_shop.storefront.site import Access, Pages, Site, Visit, number, order_number
+from trypact_shop.storefront.site import Pages, Site, Visit, number, order_number
 from trypact_shop.v1 import order_pb2, payment_pb2, rating_pb2, return_pb2
 
 _REFUND_REASON = "requested by the buyer"
+# The statuses in which a shop's order can be refunded without a return, by its kind of delivery.
+_REFUNDABLE = {
+    "parcel": ("paid",),
+    "direct": ("received",),
+    "voucher": ("shipped",),
+    "booking": ("paid", "shipped"),
+}
 _RETURN_REASONS = {
     "damaged": return_pb2.RETURN_REASON_DAMAGED,
     "dissatisfied": return_pb2.RETURN_REASON_DISSATISFIED,
@@ -63,7 +72,7 @@ class Orders(Pages):
             self._site.page("/orders", self._list),
             self._site.page("/orders/{order_id}", self._show, self._change),
             self._site.page("/orders/{order_id}/snapshots", self._show_snapshots),
-            self._site.page("/paid", self._return_from_gateway, access=Access.EVERYONE),
+            self._site.page("/paid", self._return_from_gateway, is_public=True),
         ]
 
     async def _list(self, visit: Visit) -> Response:
@@ -134,6 +143,7 @@ class Orders(Pages):
             parcels=parcels,
             returns=returned.returns,
             next_steps=next_steps(order, returned.returns),
+            rest=_refundable_items(order),
             goods=goods,
             pay_url=self._payment_url + link.path,
         )
@@ -179,9 +189,7 @@ class Orders(Pages):
         await self._services.order.DeleteOrder(request)
         if deletion == order_pb2.DELETION_NONE:
             return "The order is in your list again."
-        return (
-            "The order is deleted from your list. You can restore it under “Show deleted orders”."
-        )
+        return "The order is deleted from your list. You find it under “Show deleted orders”."
 
     async def _refund_pieces(self, visit: Visit, order: order_pb2.Order) -> str:
         return await self._refund(visit, order, _chosen_pieces(visit))
@@ -301,6 +309,13 @@ def _show_payment_as_pending(
         for shop in order.shops:
             shop.status = order.status
     return has_arrived
+
+
+def _refundable_items(order: order_pb2.Order) -> list[order_pb2.OrderItem]:
+    """Return the items of all shops with pieces that can be refunded without a return."""
+    statuses = _REFUNDABLE[delivery(order)] if business_of(order).is_refundable else ()
+    shops = (shop for shop in order.shops if status(shop) in statuses)
+    return [item for shop in shops for item in shop.items if waiting_pieces(item)]
 
 
 def _shop_order_id(visit: Visit, order: order_pb2.Order) -> int:

@@ -9,7 +9,7 @@ from starlette.routing import Route
 from trypact_shop.storefront.control import ACTIONS, SERVICES, Control
 from trypact_shop.storefront.returns import Returns
 from trypact_shop.storefront.services import LISTED_MAX, Rejected
-from trypact_shop.storefront.site import Access, Pages, Visit, redirect
+from trypact_shop.storefront.site import Pages, Visit, redirect
 from trypact_shop.v1 import payment_pb2
 
 _SERVICES = "/platform/services"
@@ -20,16 +20,15 @@ class Platform(Pages):
 
     def routes(self) -> list[Route]:
         """Return the routes."""
-        platform = Access.PLATFORM
         routes = [
             redirect("/platform", "/platform/returns"),
-            *Returns(self._site, "/platform/returns", platform).routes(),
-            self._site.page("/platform/payments", self._show_payments, self._compare, platform),
-            self._site.page("/platform/settlements", self._show_settlements, access=platform),
+            *Returns(self._site, "/platform/returns").routes(),
+            self._site.page("/platform/payments", self._show_payments, self._compare),
+            self._site.page("/platform/settlements", self._show_settlements),
         ]
         if self._site.control is not None:
             change = partial(_change_service, self._site.control)
-            routes.append(self._site.page(_SERVICES, self._show_services, change, platform))
+            routes.append(self._site.page(_SERVICES, self._show_services, change))
         return routes
 
     async def _show_services(self, visit: Visit) -> Response:

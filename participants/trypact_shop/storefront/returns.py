@@ -8,7 +8,7 @@ from starlette.routing import Route
 from trypact_shop.contracts.prices import RefundableLine
 from trypact_shop.storefront import work
 from trypact_shop.storefront.services import Rejected
-from trypact_shop.storefront.site import Access, Pages, Site, Visit
+from trypact_shop.storefront.site import Pages, Site, Visit
 from trypact_shop.v1 import order_pb2, return_pb2
 
 # The answers of sellers and of the platform, and their words in a notice.
@@ -50,19 +50,17 @@ class Returns(Pages):
     Args:
         site: serves the page.
         path: of the page.
-        access: the users who can open it.
     """
 
-    def __init__(self, site: Site, path: str, access: Access) -> None:
+    def __init__(self, site: Site, path: str) -> None:
         super().__init__(site)
         self._path = path
-        self._access = access
 
     def routes(self) -> list[Route]:
         """Return the routes."""
         return [
-            self._site.page(self._path, self._show, self._answer, self._access),
-            self._site.page(f"{self._path}/{{order_id}}", self._show_order, access=self._access),
+            self._site.page(self._path, self._show, self._answer),
+            self._site.page(f"{self._path}/{{order_id}}", self._show_order),
         ]
 
     async def _show_order(self, visit: Visit) -> Response:

@@ -1,25 +1,26 @@
 """The pages from the goods to the order: goods, cart and checkout."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from typing import Any
+from urllib.parse import urlencode
 
 import grpc
 from grpc.aio import AioRpcError
-from starlette.datastructures import ImmutableMultiDict
+from starlette.datastructures import FormData
 from starlette.responses import Response
 from starlette.routing import Route
 
 from trypact_shop.storefront.addresses import address_of
 from trypact_shop.storefront.filters import money, reason_text
 from trypact_shop.storefront.services import UNKNOWN_OUTCOME, Goods, Rejected, Wallet
-from trypact_shop.storefront.site import Access, Pages, Visit, local_path, problem_of
+from trypact_shop.storefront.site import Pages, Visit, local_path, problem_of
 from trypact_shop.v1 import checkout_pb2, coupon_pb2, order_pb2, rating_pb2
 
 # The field with the part of the balance that the buyer uses.
 _AMOUNT = "amount"
-
-Choice = ImmutableMultiDict[str, Any]
+# The fields that change the price. The checkout also accepts them in its address.
+_DISCOUNTS = ("coupon", "coins", "balance", _AMOUNT)
 
 
 class Shopping(Pages):
@@ -28,8 +29,8 @@ class Shopping(Pages):
     def routes(self) -> list[Route]:
         """Return the routes."""
         return [
-            self._site.page("/", self._show_goods, self._choose, Access.EVERYONE),
-            self._site.page("/goods/{sku_id}", self._show_sku, self._choose, Access.EVERYONE),
+            self._site.page("/", self._show_goods, self._choose, is_public=True),
+            self._site.page("/goods/{sku_id}", self._show_sku, self._choose, is_public=True),
             self._site.page("/cart", self._show_cart, self._change_cart, counts_clicks=True),
             self._site.page("/checkout", self._show_checkout, self._submit),
             self._site.page("/checkout/retry", self._show_retry, self._submit),
@@ -107,7 +108,8 @@ class Shopping(Pages):
 
         If the choice is not possible, the page explains why, and the order cannot be placed.
         """
-        user_id, choice = visit.user.user_id, visit.form or visit.request.query_params
+        user_id, query = visit.user.user_id, visit.request.query_params
+        visit.form = visit.form or FormData(_discount_fields(query.multi_items()))
         wallet = await self._services.wallet(user_id)
         request = checkout_pb2.PreviewRequest(buyer_user_id=user_id, money_paid_cents=0)
         try:
@@ -115,51 +117,60 @@ class Shopping(Pages):
         except AioRpcError as error:
             return visit.redirect("/cart", visit.problem or problem_of(error))
         coupons = [each for each in wallet.coupons if _is_usable(each, priced.order)]
-        chosen = [each for each in coupons if str(each.coupon_id) in choice.getlist("coupon")]
-        request.coupon_ids.extend(each.coupon_id for each in chosen)
-        if chosen or "coins" in choice or "balance" in choice:
-            try:
-                priced = await self._apply(visit, choice, wallet, request)
-            except AioRpcError as error:
-                visit.problem, priced.token = problem_of(error), ""
-            except Rejected as rejected:
-                visit.problem, priced.token = str(rejected), ""
+        steps = self._price_discounts(visit, wallet, coupons, priced.order.pay_amount_cents)
+        try:
+            async for step in steps:
+                priced = step
+        except AioRpcError as error:
+            visit.problem, priced.token = problem_of(error), ""
+        except Rejected as rejected:
+            visit.problem, priced.token = str(rejected), ""
         goods = await self._services.goods()
-        return await self._site.render(
+        response = await self._site.render(
             visit,
             "checkout.html",
             order=priced.order,
             token=priced.token,
             wallet=wallet,
             coupons=coupons,
-            choice=choice,
-            discounts=_discounts(choice),
+            discounts=_discounts(visit.form),
             addresses=await self._services.addresses(user_id),
             goods=goods,
             short=_short(goods, (item for shop in priced.order.shops for item in shop.items)),
         )
+        chosen = urlencode(_discount_fields(visit.form.multi_items()))
+        response.headers["content-location"] = f"/checkout?{chosen}"
+        return response
 
-    async def _apply(
-        self, visit: Visit, choice: Choice, wallet: Wallet, request: checkout_pb2.PreviewRequest
-    ) -> checkout_pb2.PreviewResponse:
-        """Price the selected items with coupons, and pay the rest with coins and balance.
+    async def _price_discounts(
+        self, visit: Visit, wallet: Wallet, coupons: list[coupon_pb2.Coupon], open_cents: int
+    ) -> AsyncIterator[checkout_pb2.PreviewResponse]:
+        """Yield the price after each chosen discount: the coupons, the coins, and the balance.
 
-        The balance pays as much as it can, unless the buyer has entered an amount. Raises Rejected
-        for a larger one.
+        If one is not possible, the page can therefore still show those before it. The balance pays
+        as much as it can, unless the buyer has entered an amount. Raises Rejected for a larger one.
         """
-        priced = await self._services.checkout.Preview(request)
-        open_cents = priced.order.pay_amount_cents
-        if "coins" in choice:
+        preview, form = self._services.checkout.Preview, visit.form
+        chosen = [
+            each.coupon_id for each in coupons if str(each.coupon_id) in form.getlist("coupon")
+        ]
+        request = checkout_pb2.PreviewRequest(
+            buyer_user_id=visit.user.user_id, money_paid_cents=0, coupon_ids=chosen
+        )
+        if chosen:
+            priced = await preview(request)
+            open_cents = priced.order.pay_amount_cents
+            yield priced
+        if "coins" in form:
             request.coins_paid = min(wallet.coins, open_cents)
-        if "balance" in choice:
+            yield await preview(request)
+        if "balance" in form:
             money_cents = open_cents if wallet.money_cents is None else wallet.money_cents
             most = min(money_cents, open_cents - request.coins_paid)
             request.money_paid_cents = visit.cents(_AMOUNT) if visit.text(_AMOUNT) else most
             if request.money_paid_cents > most:
                 raise Rejected(f"You can pay at most {money(most)} of this order from the balance.")
-        if request.coins_paid or request.money_paid_cents:
-            priced = await self._services.checkout.Preview(request)
-        return priced
+            yield await preview(request)
 
     async def _submit(self, visit: Visit) -> Response:
         """Place the order, or show its price with another choice of discounts."""
@@ -232,7 +243,12 @@ def placed_notice(order: order_pb2.Order) -> str:
     return "Your order is placed."
 
 
-def _discounts(choice: Choice) -> str:
+def _discount_fields(fields: Iterable[tuple[str, Any]]) -> list[tuple[str, Any]]:
+    """Return the fields of a form or a query that change the price."""
+    return [(name, value) for name, value in fields if name in _DISCOUNTS and value]
+
+
+def _discounts(choice: FormData) -> str:
     """Return the chosen coupons, coins and balance as a text for comparisons."""
     means = [name for name in ("coins", "balance") if name in choice]
     amount = str(choice.get(_AMOUNT, "")).strip() if "balance" in choice else ""

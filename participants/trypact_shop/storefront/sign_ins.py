@@ -1,12 +1,53 @@
-"""The users who are signed in. A cookie contains only the id of a sign-in."""
+"""The users who are signed in. A cookie contains only the id of a sign-in.
+
+The shop, the office and the platform each have a cookie of their own, so a sign-in to one of these
+areas never changes the account of a tab that shows another.
+"""
 
 import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from starlette.requests import Request
+from starlette.responses import Response
+
 from trypact_shop.runtime.calls.callers import Caller, Role
 from trypact_shop.storefront.limits import SIGN_IN_LIFETIME_S, SIGN_INS_MAX, SIGN_INS_OF_USER_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class Area:
+    """The pages that share a sign-in.
+
+    Attributes:
+        prefix: of the paths of its pages.
+        home: the path of its first page.
+    """
+
+    name: str
+    prefix: str
+    home: str
+
+    @property
+    def cookie(self) -> str:
+        """The name of the cookie with the id of the sign-in."""
+        return f"{self.name}_sign_in"
+
+
+# Any account can buy in the shop. The other areas need their role.
+SHOP = Area("shop", "", "/")
+AREAS: dict[str, Area] = {
+    Role.BUYER: SHOP,
+    Role.SELLER: Area("office", "/office", "/office/ship"),
+    Role.PLATFORM: Area("platform", "/platform", "/platform/returns"),
+}
+
+
+def area_of(path: str) -> Area:
+    """Return the area of a page."""
+    first = "/" + path.removeprefix("/").partition("/")[0]
+    return next((area for area in AREAS.values() if area.prefix == first), SHOP)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,3 +96,34 @@ class SignIns:
     def end(self, sign_in_id: str) -> None:
         """End a sign-in, for all copies of its cookie."""
         self._sign_ins.pop(sign_in_id, None)
+
+
+class SignInCookies:
+    """The sign-ins of each browser, by area.
+
+    They are not in the session's cookie, because each response can replace that cookie with the
+    contents that its request had, and would undo a concurrent sign-in in another tab.
+
+    Args:
+        https: whether browsers may send the cookies only by HTTPS.
+    """
+
+    def __init__(self, *, https: bool) -> None:
+        self._https = https
+        self._sign_ins = SignIns()
+
+    def user_of(self, request: Request, area: Area) -> User:
+        """Return the user of a browser in an area, or a guest."""
+        return self._sign_ins.user_of(request.cookies.get(area.cookie, ""))
+
+    def start(self, request: Request, response: Response, area: Area, user: User) -> None:
+        """Replace the user of a browser in an area."""
+        self.end(request, area)
+        sign_in_id = self._sign_ins.start(user)
+        response.set_cookie(
+            area.cookie, sign_in_id, SIGN_IN_LIFETIME_S, secure=self._https, httponly=True
+        )
+
+    def end(self, request: Request, area: Area) -> None:
+        """End the sign-in of a browser in an area."""
+        self._sign_ins.end(request.cookies.get(area.cookie, ""))

@@ -3,10 +3,9 @@
 import logging
 import re
 import unicodedata
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,15 +20,13 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 from starlette.templating import Jinja2Templates
 
-from trypact_shop import seed
-from trypact_shop.contracts.amounts import cents
+from trypact_shop.contracts.amounts import typed_cents
 from trypact_shop.contracts.errors import TRY_AGAIN, Invalid
 from trypact_shop.runtime.calls.callers import UNRESTRICTED, Role, acting_for
 from trypact_shop.storefront import work
 from trypact_shop.storefront.control import Control
-from trypact_shop.storefront.filters import FILTERS, status
+from trypact_shop.storefront.filters import FILTERS
 from trypact_shop.storefront.forms import (
-    BROWSER,
     NOTICE_KEYS,
     TOKEN_FIELD,
     FormTokens,
@@ -38,16 +35,14 @@ from trypact_shop.storefront.forms import (
 )
 from trypact_shop.storefront.limits import FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Rejected, Services
-from trypact_shop.storefront.sign_ins import SignIns, User
-from trypact_shop.v1 import member_pb2, order_pb2, return_pb2
+from trypact_shop.storefront.sign_ins import AREAS, SHOP, SignInCookies, User, area_of
+from trypact_shop.v1 import order_pb2, return_pb2
 
 logger = logging.getLogger(__name__)
 
 FOLDER = Path(__file__).parent
 # The header of the requests with which a page updates itself.
 _REFRESH = "x-refresh"
-# The id of the sign-in, in the session.
-_SIGN_IN = "sign_in"
 # The HTTP status of a page whose data cannot be shown.
 _STATUSES = {
     grpc.StatusCode.NOT_FOUND: 404,
@@ -69,25 +64,9 @@ _NUMBER_DIGITS = 16
 _LOCAL_PATH = re.compile(r"/|(/[\w-]+)+", re.ASCII)
 
 
-class Access(Enum):
-    """The users who can open a page."""
-
-    EVERYONE = auto()
-    SIGNED_IN = auto()
-    SELLERS = auto()
-    PLATFORM = auto()
-
-
-# The role that a page needs, and the reason for its rejection.
-_ROLES = {
-    Access.SELLERS: (Role.SELLER, "Only sellers can open this page."),
-    Access.PLATFORM: (Role.PLATFORM, "Only the platform can open this page."),
-}
-
-
 @dataclass(slots=True)
 class Visit:
-    """A request with its user.
+    """A request with the user who is signed in to the area of its page.
 
     Attributes:
         form: the values that were sent.
@@ -116,9 +95,8 @@ class Visit:
 
     def cents(self, name: str) -> int:
         """Return an amount that the form has in yuan, with or without its sign. Raises Rejected."""
-        text = unicodedata.normalize("NFKC", self.text(name)).removeprefix("¥").strip()
         try:
-            return cents(name, text)
+            return typed_cents(name, self.text(name))
         except Invalid as error:
             raise Rejected(error.for_user) from None
 
@@ -152,7 +130,7 @@ class Site:
     Args:
         services: the shop's services.
         control: stops and starts services, under `trypact shop up`.
-        sample_names: the accounts whose password is public.
+        sign_ins: the users of each browser.
         settings: more variables for the templates.
     """
 
@@ -160,13 +138,12 @@ class Site:
         self,
         services: Services,
         control: Control | None,
-        sample_names: Collection[str],
+        sign_ins: SignInCookies,
         **settings: object,
     ) -> None:
         self.services = services
         self.control = control
-        self._sample_names = sample_names
-        self._sign_ins = SignIns()
+        self.sign_ins = sign_ins
         self._tokens = FormTokens()
         self._submissions = Submissions()
         self._replies = Replies()
@@ -179,58 +156,50 @@ class Site:
         path: str,
         show: Handler,
         act: Handler | None = None,
-        access: Access = Access.SIGNED_IN,
         *,
+        is_public: bool = False,
         counts_clicks: bool = False,
         accepts_expired: bool = False,
     ) -> Route:
         """Return the route of a page.
 
-        The pages of sellers and of the platform call the services for their user's role. `act`
-        handles the page's forms. When it raises an error that the user can correct, `show`
-        renders the page again with the problem and the values of the form. A double click runs a
-        form once, unless `counts_clicks` is set or guests can open the page. With
-        `accepts_expired`, `act` needs no token if the browser reports this site as the form's
-        origin, and gets no values then.
+        Unless the page `is_public`, it needs a sign-in to the area of its path. The pages of
+        sellers and of the platform call the services for their user's role. `act` handles the
+        page's forms. When it raises an error that the user can correct, `show` renders the page
+        again with the problem and the values of the form. A double click runs a form once, unless
+        `counts_clicks` or `is_public` is set. With `accepts_expired`, `act` needs no token if the
+        browser reports this site as the form's origin, and gets no values then.
         """
-        if act is not None and access is not Access.EVERYONE and not counts_clicks:
+        if act is not None and not is_public and not counts_clicks:
             act = partial(self._act_once, act)
 
+        async def run(visit: Visit, handler: Handler) -> Response:
+            if not (is_public or visit.user.user_id):
+                return _to_sign_in(visit)
+            is_staff = area_of(path) is not SHOP and visit.user.user_id
+            with acting_for(visit.user.caller if is_staff else UNRESTRICTED):
+                return await handler(visit)
+
         async def serve(request: Request) -> Response:
-            visit = Visit(request, self._user_of(request))
+            visit = self._visit(request)
             if act is None or request.method != "POST":
-                return self._replies.take(request) or await self._serve(visit, access, show)
+                return self._replies.take(request) or await run(visit, show)
             is_accepted = accepts_expired and request.headers.get("sec-fetch-site") == "same-origin"
             try:
-                rejection = None if is_accepted else await self._check_form(visit, access)
-                response = rejection or await self._serve(
-                    visit, access, partial(_act_or_show, act, show)
-                )
+                rejection = None if is_accepted else await self._check_form(visit, is_public)
+                response = rejection or await run(visit, partial(_act_or_show, act, show))
             except AioRpcError as error:
                 response = await self.show_rpc_error(request, error)
             return self._replies.redirect_to(request, response)
 
         return Route(path, serve, methods=["GET", "POST"] if act else ["GET"])
 
-    async def _serve(self, visit: Visit, access: Access, handler: Handler) -> Response:
-        """Run a handler if the user has access to its page."""
-        if access is not Access.EVERYONE and not visit.user.user_id:
-            return _to_sign_in(visit)
-        if access not in _ROLES:
-            return await handler(visit)
-        role, reason = _ROLES[access]
-        if visit.user.role != role:
-            return await self.show_error(visit.request, 403, reason)
-        with acting_for(visit.user.caller):
-            return await handler(visit)
-
-    async def _check_form(self, visit: Visit, access: Access) -> Response | None:
+    async def _check_form(self, visit: Visit, is_public: bool) -> Response | None:
         """Read a form; return the response that rejects it, if any.
 
-        After a sign-in in another tab, a form never runs for the new user. The form of a sample
-        account signs that account in again, as "Continue as" does.
+        If another account has signed in to the same area since, the form never runs for it.
         """
-        request, is_public = visit.request, access is Access.EVERYONE
+        request = visit.request
         if not (is_public or visit.user.user_id):
             return _to_sign_in(visit, "You are signed out, so nothing was changed.")
         visit.form = await request.form(max_fields=FIELDS_MAX, max_part_size=FIELD_BYTES_MAX)
@@ -240,12 +209,8 @@ class Site:
             return await self.show_error(request, 403, expired)
         if is_public or name == visit.user.name:
             return None
-        if name not in self._sample_names:
-            notice = f"You opened that form as {name}, so nothing was changed. Sign in again first."
-            return _to_sign_in(visit, notice)
-        attempt = member_pb2.SignInRequest(name=name, password=seed.PASSWORD)
-        self.sign_in(visit, name, await self.services.member.SignIn(attempt))
-        return None
+        notice = f"You opened that form as {name}, so nothing was changed. Sign in again first."
+        return _to_sign_in(visit, notice)
 
     async def _act_once(self, act: Handler, visit: Visit) -> Response:
         return await self._submissions.once(visit.request, visit.form, partial(act, visit))
@@ -271,21 +236,19 @@ class Site:
         with suppress(AioRpcError):
             names |= await self.services.shop_names()
         context["shop_names"] = names | kept_names
-        if visit.user.user_id:
-            # Sellers have a cart as buyers.
+        if buyer_id := self.sign_ins.user_of(visit.request, SHOP).user_id:
             with suppress(AioRpcError), acting_for(UNRESTRICTED):
-                items = await self.services.cart(visit.user.user_id)
+                items = await self.services.cart(buyer_id)
                 context["pieces"] = sum(item.quantity for item in items)
-        if visit.user.role != Role.BUYER:
-            with suppress(AioRpcError), acting_for(visit.user.caller):
+        if visit.user.user_id and area_of(visit.request.url.path) is not SHOP:
+            with suppress(AioRpcError):
                 context["open_work"] = await work.counts(self.services, visit.user.role)
         return await self._render(visit, template, status_code, **context)
 
     async def show_error(self, request: Request, status_code: int, details: str) -> Response:
         """Return a page that explains an error."""
-        visit = Visit(request, self._user_of(request))
         context = {"details": details, "is_outage": status_code == 503}
-        return await self._render(visit, "error.html", status_code, **context)
+        return await self._render(self._visit(request), "error.html", status_code, **context)
 
     async def show_rpc_error(self, request: Request, error: Exception) -> Response:
         """Return a page that explains the error of a service."""
@@ -295,30 +258,12 @@ class Site:
             logger.warning("%r failed: %s", request.url.path, error.details())
         return await self.show_error(request, status_code, _for_user(error))
 
-    def sign_in(
-        self,
-        visit: Visit,
-        name: str,
-        account: member_pb2.RegisterResponse | member_pb2.SignInResponse,
-    ) -> None:
-        """Replace the user of a browser. The forms in its other tabs stay valid."""
-        session = visit.request.session
-        browser = session[BROWSER]
-        self.sign_out(visit.request)
-        visit.user = User(account.user_id, name, status(account, "role"), tuple(account.shop_ids))
-        session[BROWSER], session[_SIGN_IN] = browser, self._sign_ins.start(visit.user)
-
     async def show_stopped(self, request: Request) -> Response:
         """Return the notice about stopped services, with which a page updates its own."""
-        return await self._render(Visit(request, self._user_of(request)), "stopped.html", 200)
+        return await self._render(self._visit(request), "stopped.html", 200)
 
-    def sign_out(self, request: Request) -> None:
-        """End the sign-in of a browser, and empty its session."""
-        self._sign_ins.end(request.session.get(_SIGN_IN, ""))
-        request.session.clear()
-
-    def _user_of(self, request: Request) -> User:
-        return self._sign_ins.user_of(request.session.get(_SIGN_IN, ""))
+    def _visit(self, request: Request) -> Visit:
+        return Visit(request, self.sign_ins.user_of(request, area_of(request.url.path)))
 
     async def _render(
         self, visit: Visit, template: str, status_code: int, **context: Any
@@ -327,6 +272,8 @@ class Site:
         context |= {
             "visit": visit,
             "user": visit.user,
+            "area": area_of(request.url.path),
+            "users": {area.name: self.sign_ins.user_of(request, area) for area in AREAS.values()},
             "service_states": await self.control.states() if self.control else {},
             TOKEN_FIELD: self._tokens.issue(request, visit.user.name),
         }

@@ -636,6 +636,7 @@ class Order(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     MARKETPLACE_FIELD_NUMBER: _builtins.int
     CHANGE_FIELD_NUMBER: _builtins.int
+    IS_DELETED_FIELD_NUMBER: _builtins.int
     order_id: _builtins.int
     buyer_user_id: _builtins.int
     status: Global___OrderStatus.ValueType
@@ -680,6 +681,8 @@ class Order(_message.Message):
     marketplace: _builtins.int
     change: Global___OrderChange.ValueType
     """Set while a cancellation or a refund is in progress. The status changes only at its end."""
+    is_deleted: _builtins.bool
+    """Whether the buyer has deleted the order from the list; see DeleteOrder."""
     @_builtins.property
     def shops(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShopOrder]: ...
     @_builtins.property
@@ -726,10 +729,11 @@ class Order(_message.Message):
         source: _builtins.str = ...,
         marketplace: _builtins.int = ...,
         change: Global___OrderChange.ValueType = ...,
+        is_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["business", b"business", "recipient", b"recipient", "refusal", b"refusal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["business", b"business", "buyer_comment", b"buyer_comment", "buyer_user_id", b"buyer_user_id", "cancel_reason", b"cancel_reason", "change", b"change", "client_type", b"client_type", "coins_paid", b"coins_paid", "coupon_id", b"coupon_id", "create_time_s", b"create_time_s", "expire_time_s", b"expire_time_s", "extra", b"extra", "invoice_title", b"invoice_title", "marketplace", b"marketplace", "money_paid_cents", b"money_paid_cents", "order_id", b"order_id", "pay_amount_cents", b"pay_amount_cents", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "recipient", b"recipient", "refunded_cents", b"refunded_cents", "refunded_coins", b"refunded_coins", "refunded_money_cents", b"refunded_money_cents", "refusal", b"refusal", "ship_expense_cents", b"ship_expense_cents", "shops", b"shops", "source", b"source", "status", b"status", "version", b"version", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["business", b"business", "buyer_comment", b"buyer_comment", "buyer_user_id", b"buyer_user_id", "cancel_reason", b"cancel_reason", "change", b"change", "client_type", b"client_type", "coins_paid", b"coins_paid", "coupon_id", b"coupon_id", "create_time_s", b"create_time_s", "expire_time_s", b"expire_time_s", "extra", b"extra", "invoice_title", b"invoice_title", "is_deleted", b"is_deleted", "marketplace", b"marketplace", "money_paid_cents", b"money_paid_cents", "order_id", b"order_id", "pay_amount_cents", b"pay_amount_cents", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "recipient", b"recipient", "refunded_cents", b"refunded_cents", "refunded_coins", b"refunded_coins", "refunded_money_cents", b"refunded_money_cents", "refusal", b"refusal", "ship_expense_cents", b"ship_expense_cents", "shops", b"shops", "source", b"source", "status", b"status", "version", b"version", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -51,7 +51,7 @@ class Buyer:
                     sku_id=self.sku_id,
                     shop_id=shop_id,
                     goods_name="tea",
-                    list_price_cents=900,
+                    list_price_cents=max(900, price_cents),
                     price_cents=price_cents,
                 ),
                 warehouse_id=1,

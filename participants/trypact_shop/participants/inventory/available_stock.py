@@ -6,6 +6,7 @@ from typing import NamedTuple
 from sqlalchemy import Connection, bindparam, select
 from trypact import Refuse
 
+from trypact_shop.contracts.errors import pieces_text
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.participants.inventory.tables import goods, stock
 
@@ -56,9 +57,8 @@ class AvailableStock:
         available = sum(pieces.values())
         if available < line.quantity:
             name = self._connection.scalar(_NAME, {"sku_id": line.sku_id})
-            raise Refuse(
-                "out_of_stock", f"{name} has {available} left, {line.quantity} were requested"
-            )
+            left = f"has only {pieces_text(available)} left" if available else "is sold out"
+            raise Refuse("out_of_stock", f"{name} {left}")
         whole = [warehouse for warehouse in pieces if pieces[warehouse] >= line.quantity]
         found, missing = [], line.quantity
         for warehouse in whole[:1] or pieces:

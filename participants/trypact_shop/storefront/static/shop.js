@@ -1,15 +1,13 @@
-// The pages work without this file. It updates the price when a choice changes, the parts of a page
-// whose state can change, and an error page after its outage. It also restores the focus after a
-// form has reloaded its page.
+// The pages work without this file. It updates the parts of a page whose state can change, and an
+// error page after its outage. It also restores the focus after a form has reloaded its page.
 "use strict";
 
 // The address of a form's reply is valid only once.
-if (new URLSearchParams(location.search).has("reply")) history.replaceState(null, "", location.pathname);
-
-const update = document.querySelector("#update");
-update?.form.addEventListener("change", (event) => {
-  if (event.target.type === "checkbox" || event.target.id === "amount") update.form.requestSubmit(update);
-});
+const address = new URL(location);
+if (address.searchParams.has("reply")) {
+  address.searchParams.delete("reply");
+  history.replaceState(null, "", address);
+}
 
 addEventListener("submit", (event) => {
   if (!event.submitter?.hasAttribute("data-keep-position")) return;
@@ -24,9 +22,9 @@ if (position?.path === location.pathname) {
 }
 document.querySelector(".problem")?.scrollIntoView({ block: "nearest" });
 
-// A form can switch to another account, which has no access to this page.
+// An update must neither replace a form that is being sent, nor load the page again meanwhile.
 let isLeaving = false;
-addEventListener("submit", () => (isLeaving = true));
+addEventListener("submit", (event) => (isLeaving = !event.defaultPrevented));
 addEventListener("pageshow", () => (isLeaving = false));
 
 const load = (url) => fetch(url || location.href, { headers: { "X-Refresh": "yes" } }).catch(() => null);

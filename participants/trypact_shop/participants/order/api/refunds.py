@@ -196,7 +196,7 @@ def _refund_item(
 ) -> tuple[ItemRefund, Mapping[str, int]]:
     """Refund pieces of one sku; return the refund, and its amount for each means of payment."""
     line = left.lines[order_id]
-    checks.whole(f"items.quantity of {order_id}", quantity, 1, line.quantity)
+    checks.pieces_left(f"items.quantity of {order_id}", quantity, line.quantity)
     parts = left.refund(order_id, quantity, with_shipping=not is_return)
     cents = line.cents - left.lines[order_id].cents
     shipping = sum(parts.values()) - cents

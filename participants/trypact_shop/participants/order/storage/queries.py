@@ -73,6 +73,8 @@ _CHANGES = {
     StatusEx.REFUNDING: order_pb2.ORDER_CHANGE_REFUNDING,
 }
 
+_visible = func.coalesce(order_submission.c.refused_visible, orders.c.visible, Visible.NORMAL)
+_DELETED = (Visible.DELETED, Visible.DELETED_FOR_EVER)
 # An order that is neither refused nor created is pending.
 _submissions = select(
     order_submission.c.id,
@@ -80,6 +82,7 @@ _submissions = select(
     order_submission.c.buyer_user_id.label("buyer"),
     order_submission.c.refused_by,
     order_submission.c.refused_reason,
+    _visible.in_(_DELETED).label("is_deleted"),
     order_submission.c.create_time.label("submit_time"),
     orders,
 )
@@ -236,12 +239,11 @@ def list_orders(
     first = number.asc() if request.oldest_first else number.desc()
     joined = _of_submission & _in_shard_of_buyer(orders, request.buyer_user_id)
     query = _submissions.outerjoin(orders, joined).order_by(first).limit(size + 1)
-    visible = func.coalesce(order_submission.c.refused_visible, orders.c.visible, Visible.NORMAL)
     if request.deleted:
-        query = query.where(visible == Visible.DELETED)
+        query = query.where(_visible == Visible.DELETED)
     elif not caller.is_seller:
         # A deletion changes only the buyer's list.
-        query = query.where(visible.not_in((Visible.DELETED, Visible.DELETED_FOR_EVER)))
+        query = query.where(_visible.not_in(_DELETED))
     if request.buyer_user_id:
         query = query.where(order_submission.c.buyer_user_id == request.buyer_user_id)
     if caller.is_seller:

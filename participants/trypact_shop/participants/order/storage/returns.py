@@ -184,7 +184,7 @@ def _check_pieces(
             raise Invalid(
                 "items.order_id", f"must be an item of order {shop_order_id}, got {order_id}"
             )
-        checks.whole(f"items.quantity of {order_id}", count, 1, left[order_id])
+        checks.pieces_left(f"items.quantity of {order_id}", count, left[order_id])
     return dict(pieces) or {order_id: count for order_id, count in left.items() if count}
 
 
