@@ -39,7 +39,8 @@ class Trypact:
     Args:
         app: the application. Without it, call `init_app` later.
         participants: each web worker serves them over gRPC, each on its own port. If exactly one
-            has a SQLAlchemy or Django fence, `execute(store=...)` uses that fence.
+            has a SQLAlchemy or Django fence, `execute(store=...)` uses that fence. Among several,
+            choose one by calling its `local_commits()`.
         coordinator: the coordinator's HOST:PORT, or several addresses separated by commas. Default:
             TRYPACT_SERVER, or 127.0.0.1:7000.
         journal: the URL of a journal, such as "sqlite:///trypact.db". Each web worker then runs an

@@ -16,6 +16,7 @@ from trypact.contrib import fastapi, flask
 from trypact.contrib.http import status_of
 from trypact.errors import EndpointTaken, InvalidRequest, UnknownAction
 from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.testing import Environment
 
 from tests.support.servers.process import free_address, free_port
 from tests.support.world import World
@@ -118,6 +119,28 @@ def test_store_is_rejected_unless_one_participant_fits(
     pact = flask.Trypact(participants=[participant(engine, name) for name in names])
 
     with pytest.raises(InvalidRequest, match=message):
+        pact.client.execute("order", [trypact.tcc("bank.pay")], store=lambda tx, session: None)
+
+
+def test_store_uses_the_participant_that_the_application_has_chosen(engine: Engine) -> None:
+    stock, orders = participant(engine, "stock"), participant(engine, "orders")
+    orders.local_commits()
+    pact = flask.Trypact(participants=[stock, orders])
+
+    with Environment([stock, orders]):
+        outcome = pact.client.execute("order", [], store=lambda tx, session: 7)
+
+    assert outcome.value == 7
+    assert "local_commit" not in stock.actions
+
+
+def test_store_is_rejected_when_two_participants_are_chosen(engine: Engine) -> None:
+    participants = [participant(engine, name) for name in "abc"]
+    for each in participants[1:]:
+        each.local_commits()
+    pact = flask.Trypact(participants=participants)
+
+    with pytest.raises(InvalidRequest, match="any of b, c; choose one by creating"):
         pact.client.execute("order", [trypact.tcc("bank.pay")], store=lambda tx, session: None)
 
 
