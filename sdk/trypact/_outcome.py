@@ -194,10 +194,7 @@ class Outcome[ValueT = object](_HasSubmitted):
             PayloadError: the result does not fit the type.
         """
         found = self.branch(branch)
-        if isinstance(branch, TypedAction):
-            declared = branch.result
-        else:
-            declared = branch.result_type if isinstance(branch, Branch) else Any
+        declared = _result_type(branch)
         data = found.result if declared is Any else self._final_result(found)
         return decode(data, declared if as_type is Any else as_type)
 
@@ -221,11 +218,18 @@ class Outcome[ValueT = object](_HasSubmitted):
             decode(self._final_result(each), action.result) for each in self._branches_of(action)
         ]
 
-    def provisional[ResultT](self, action: TypedAction[Any, ResultT]) -> ResultT:
+    @overload
+    def provisional[ResultT](
+        self, action: TypedAction[Any, ResultT] | Branch[ResultT]
+    ) -> ResultT: ...
+    @overload
+    def provisional(self, action: str) -> Any: ...
+    def provisional(self, action: TypedAction[Any, Any] | Branch | str) -> Any:
         """Return the provisional result of a pending Try, such as a payment page.
 
         Args:
-            action: an Action that exactly one branch has.
+            action: an Action that exactly one branch has, the object that was passed to `execute`,
+                or the branch's id.
 
         Returns:
             The decoded value with which the Try has returned `Pending`.
@@ -242,8 +246,7 @@ class Outcome[ValueT = object](_HasSubmitted):
                 f"branch {found.id!r} of transaction {self.xid} ({self.state}) is {found.state}, "
                 "and has no provisional result"
             )
-        value: ResultT = decode(found.result, action.result)
-        return value
+        return decode(found.result, _result_type(action))
 
     def _branches_of(self, action: TypedAction[Any, Any]) -> list[BranchOutcome]:
         return [each for each in self.branches if each.action == action.name]
@@ -276,3 +279,9 @@ class Outcome[ValueT = object](_HasSubmitted):
                 "that returned this outcome; pass the same object, or the branch's id"
             )
         return branch.id
+
+
+def _result_type(branch: TypedAction[Any, Any] | Branch | str) -> Any:
+    if isinstance(branch, TypedAction):
+        return branch.result
+    return branch.result_type if isinstance(branch, Branch) else Any

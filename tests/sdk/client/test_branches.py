@@ -93,6 +93,11 @@ def test_branch_rejects_a_string_as_after() -> None:
         tcc("a.b", after="stock")
 
 
+def test_branch_in_after_is_rejected_with_its_id() -> None:
+    with pytest.raises(InvalidRequest, match=r"of stock\.hold; pass its id, such as 'hold'"):
+        tcc("a.b", after=[tcc("stock.hold")])
+
+
 @pytest.mark.parametrize("delay", [-1.0, float("inf"), float("nan")])
 def test_branch_rejects_invalid_delay(delay: float) -> None:
     with pytest.raises(InvalidRequest, match="delay must be between 0 and"):

@@ -83,7 +83,8 @@ async def test_pending_try_has_only_a_provisional_result_until_it_is_woken_by_it
     pay = saga(PAY, 5, after=[VOUCHER])
     async with Environment([StandIn(VOUCHER), StandIn(PAY, lambda _: answers[-1])]) as env:
         unpaid = await env.execute("order", [saga(VOUCHER, 1), pay], wait_until="pending")
-        assert unpaid.provisional(PAY) == Page("pay_7")
+        assert unpaid.provisional(PAY) == unpaid.provisional(pay) == Page("pay_7")
+        assert unpaid.provisional(unpaid.branch(PAY).id) == vars(Page("pay_7"))
         for read in (
             lambda: unpaid.result(PAY),
             lambda: unpaid.result(pay),
