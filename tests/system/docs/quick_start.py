@@ -8,20 +8,30 @@ from contextlib import contextmanager
 
 import trypact
 
-from tests.support.pages import Block, sections
+from tests.support.pages import Block, files, sections
 from tests.support.sandbox import Sandbox
 from tests.support.servers.process import ServerProcess, free_port
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 README = sections("README.md")
-*SET_UP, ORDERS, _, QUERIES, _ = README["Quick start"]
+*SET_UP, ORDERS, RESPONSES, QUERIES, ROWS = ONE_PROCESS = README["Quick start"][:-5]
+EDIT, MOVE, *_ = SECOND_SERVICE = README["Quick start"][-5:]
 FIRST_ORDER, _, REFUSED_ORDER = ORDERS.text.splitlines()
+# The order service after the edit that the section "A second service" describes.
+EDITED_ORDERS = Block(
+    "python",
+    re.sub(r"(?m)^pact = .*\n", EDIT.text, files(SET_UP)["orders.py"]).replace(
+        "from wallet import wallet\n", ""
+    ),
+)
+_PROGRAMS = [block for block in SET_UP if block.language == "python"]
+TWO_SERVICES = [*_PROGRAMS, EDITED_ORDERS, MOVE, ORDERS, RESPONSES, QUERIES, ROWS]
 
 
 class QuickStart:
-    """The four processes of a quick start, by default the current one, on free ports."""
+    """The processes of a quick start, by default of the current one with two services."""
 
-    def __init__(self, sandbox: Sandbox, blocks: list[Block] = README["Quick start"]) -> None:
+    def __init__(self, sandbox: Sandbox, blocks: list[Block] = TWO_SERVICES) -> None:
         *self._set_up, self._orders, self._responses, self._queries, self._rows = blocks
         self.first_order = self._orders.text.splitlines()[0]
         self.processes: dict[str, ServerProcess] = {}
@@ -30,16 +40,18 @@ class QuickStart:
 
     def start(self) -> None:
         commands = "".join(block.text for block in self._set_up).replace("8081", self._port)
-        dev, stock, wallet, orders = re.findall(r"(?m)^(.*) &$", commands)
-        assert dev == "trypact dev"
-        self.processes = {
-            "coordinator": self._sandbox.start_coordinator(),
-            "stock": self._sandbox.start(stock),
-            "wallet": self._sandbox.start(wallet),
-            "orders": self._sandbox.terminal(orders, "Uvicorn running"),
-        }
-        for name in ("stock", "wallet", "orders"):
-            self.processes["coordinator"].wait_for(f'"register endpoint", "target": "{name}"')
+        self.processes = {}
+        for command in re.findall(r"(?m)^(.*) &$", commands):
+            if command.startswith("trypact dev"):
+                self.processes["coordinator"] = self._sandbox.start_coordinator()
+            elif command.startswith("uvicorn orders:"):
+                self.processes["orders"] = self._sandbox.terminal(command, "Uvicorn running")
+            else:
+                name = command.removeprefix("python ").removesuffix(".py")
+                self.processes[name] = self._sandbox.start(command)
+        if coordinator := self.processes.get("coordinator"):
+            for name in ("stock", "wallet", "orders"):
+                coordinator.wait_for(f'"register endpoint", "target": "{name}"')
         # The coordinator logs a registration before it saves it.
         actions = {"stock.reserve", "wallet.pay", "orders.local_commit"}
         with trypact.SyncClient(self._sandbox.address) as client:

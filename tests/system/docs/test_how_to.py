@@ -55,10 +55,10 @@ async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
-async def test_provider_page_approval_example_prints_the_shown_output(
+async def test_approval_example_prints_the_shown_output(
     sandbox: Sandbox, database: str, request: pytest.FixtureRequest
 ) -> None:
-    blocks = sections("docs/how-to/payment-providers.md")["Long-running operations"]
+    blocks = sections("docs/how-to/long-running-operations.md")["Example"]
     if database == "postgresql":
         url = request.getfixturevalue("postgres_url")
         sandbox.environment["LOANS_DATABASE"] = url.replace(

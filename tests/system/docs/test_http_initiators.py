@@ -29,7 +29,7 @@ def test_http_initiators_page_commands_print_shown_fields(sandbox: Sandbox) -> N
     )
     address = sandbox.terminal(command, "listening on").wait_for(r"HTTP +http://([^/]+)/v1")[1]
     sandbox.save(SET_UP)
-    sandbox.start("python stock.py")
+    sandbox.start("python -c 'from stock import stock; stock.run()'")
     with trypact.SyncClient(sandbox.address) as client:
         wait_until(lambda: "stock.reserve" in client.actions())
 

@@ -10,7 +10,7 @@ from tests.support.pages import sections
 from tests.support.sandbox import Sandbox
 from tests.support.servers.programs import require
 from tests.support.waiting import wait_until
-from tests.system.docs.quick_start import FIRST_ORDER, SET_UP, QuickStart
+from tests.system.docs.quick_start import FIRST_ORDER, TWO_SERVICES, QuickStart
 
 pytestmark = pytest.mark.long
 
@@ -30,7 +30,7 @@ def test_diagnostic_commands_show_faults_of_the_quick_start(sandbox: Sandbox) ->
         results = map(sandbox.run_unchecked, command_for(symptom).splitlines())
         return " ".join(word for done in results for word in (done.stdout + done.stderr).split())
 
-    sandbox.save(SET_UP)
+    sandbox.save(TWO_SERVICES)
     quick_start = QuickStart(sandbox)
     quick_start.start()
     assert "does not exist" in diagnosis("An order gets HTTP 503")

@@ -87,7 +87,7 @@ EXAMPLES = [
         "loans.py",
         "lend",
         '{"borrower": "ada", "cents": %s}',
-        page="how-to/payment-providers.md",
+        page="how-to/long-running-operations.md",
     ),
     Example("warehouse.py", "reserve", '{"pieces": %s}', page="how-to/test-your-participant.md"),
 ]
