@@ -13,10 +13,15 @@ from trypact_coordinator import settings
 from trypact_coordinator.server.monitoring.metric_definitions import METRICS
 
 LIMITS_HEAD = """\
-# Limits
+# Limits and timers
 
-A request above a limit is rejected with `LIMIT_EXCEEDED` and the name of the field, and has no
-effect. Sizes of text are in bytes of UTF-8.
+These values are fixed in the code, whereas [the settings](configuration.md) can be changed. Sizes
+of text are in bytes of UTF-8.
+
+Some values limit the size or the number of something in a request. A request above such a limit is
+rejected, usually with `LIMIT_EXCEEDED` and the name of the field, and has no effect. The other
+values are timers, thresholds and capacities of trypact itself, and reject no request for its
+content. Each description says what the value applies to.
 """
 
 LIMIT_DESCRIPTIONS = {
