@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs the two services of the README's quick start in the current folder, and compares the responses
-# to its orders. The argument is the folder `bin` of an environment. A coordinator must be running.
+# Runs the two services of the README's quick start in the current folder, and compares the
+# responses to its orders. The argument is the folder `bin` of an environment. A coordinator must be
+# running.
 set -euo pipefail
 readme="$(dirname "$0")/../README.md"
 PATH="$1:$PATH"
