@@ -32,8 +32,9 @@ from tests.bench.participant_isolation import isolation
 from tests.bench.peers.case import peers
 from tests.bench.plan import Plan, Step
 from tests.bench.processes import Processes
+from tests.bench.rates import rates
 from tests.bench.recovery import recovery
-from tests.bench.release import order, rates, release
+from tests.bench.release import order, release
 from tests.bench.results import BenchmarkResults, Table
 from tests.bench.shop import shop
 from tests.bench.soak import soak
@@ -58,6 +59,7 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "plain": plain_handlers,
     "blocks": blocks,
     "release": release,
+    "rates": rates,
     "tcc": tcc,
     "coordinators": coordinators,
     "burst": burst,
@@ -69,7 +71,6 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "peers": peers,
     "shop": shop,
     "order": order,
-    "rates": rates,
     "soak": soak,
 }
 # The cases of the published page -> their fields of the results.
@@ -86,6 +87,7 @@ PUBLISHED = {
     "plain": ["plain_handlers"],
     "blocks": ["blocks", "block_ratios"],
     "release": ["comparisons", "last_release"],
+    "rates": ["rates"],
     "tcc": ["loads"],
     "coordinators": ["coordinators"],
     "burst": ["bursts"],

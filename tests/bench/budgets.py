@@ -19,8 +19,9 @@ from tests.bench.transfer.loads import USUAL, describe, title
 
 # Against the last release.
 COUNT_RATIO_MAX = 1.05
-# The figure of a comparison that is no cost.
-RATE = "rate per second"
+RATE_RATIO_MIN = 0.97
+# A load and the last release -> the multiple of its rate that the next release has to reach.
+RATE_GAINS_MIN = {("plain, 64 clients", "0.9.0"): 1.1, ("plain, saga, 1 client", "0.9.0"): 1.1}
 # An order on PostgreSQL with any share of refusals.
 BASKET_ROUND_TRIPS_MAX = 1.5
 # The rate of a checkout with a `def` view, as a multiple of the rate of each other system.
@@ -153,9 +154,14 @@ def release_budgets(results: BenchmarkResults) -> Iterator[Budget]:
             name = f"{one.load}: {one.figure} / in {results.last_release}"
             budget = at_most(name, one.now / one.released, COUNT_RATIO_MAX, "{:.2f} x")
             yield budget._replace(is_count=True)
-        elif one.figure == RATE:
-            name = f"{one.load}: rate / in {results.last_release}"
-            yield at_least(name, one.ratio, NO_LOSS_RATIO_MIN, "{:.2f} x")
+
+
+def _rates(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.rates:
+        name = f"{one.load}: rate / in {one.release}"
+        yield at_least(name, one.ratio, RATE_RATIO_MIN, "{:.2f} x")
+        if gain := RATE_GAINS_MIN.get((one.load, one.release)):
+            yield at_least(f"{one.load}: gain over {one.release}", one.ratio, gain, "{:.2f} x")
 
 
 def _baskets(results: BenchmarkResults) -> Iterator[Budget]:
@@ -238,7 +244,7 @@ def _library_comparisons(results: BenchmarkResults) -> Iterator[Budget]:
         if load.database == USUAL.database and load.form in LIBRARY_FORMS:
             for handlers, compared in (("plain", one.plain), ("batch", one.batch)):
                 name = f"{title(load)}, {describe(load)}: {handlers} / in {one.release}"
-                yield at_least(name, compared.ratio, NO_LOSS_RATIO_MIN, "{:.2f} x")
+                yield at_least(name, compared.ratio, RATE_RATIO_MIN, "{:.2f} x")
         elif load.form == "sold_out":
             name = f"{title(load)}, {describe(load)}: batch / in {one.release}"
             yield at_least(name, one.batch.ratio, SOLD_OUT_BATCH_RATIO_MIN, "{:.2f} x")
@@ -306,6 +312,7 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
 
 _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     release_budgets,
+    _rates,
     _baskets,
     _checkouts,
     _one_process_checkouts,

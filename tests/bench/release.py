@@ -1,4 +1,4 @@
-"""Compares the working tree with the last release: CPU and rates in turns, and exact counts."""
+"""Compares the working tree with the last release: CPU in turns, and exact counts."""
 
 import contextlib
 import json
@@ -6,17 +6,14 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from msgspec.structs import replace
 from trypact._participant.calls.databases import ID_AGE_MAX_S
 
-from tests.bench.budgets import RATE, record_rounds
-from tests.bench.checkout import loads as checkout_loads
-from tests.bench.checkout.case import Shops
+from tests.bench.budgets import record_rounds
 from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
 from tests.bench.processes import Processes, temporary_folder
-from tests.bench.results import BenchmarkResults, CheckoutLoad, Comparison, TransferLoad
+from tests.bench.results import BenchmarkResults, Comparison, TransferLoad
 from tests.bench.transfer.loads import RELEASE_LOADS, USUAL, describe, installed, title
 from tests.bench.transfer.system import System
 from tests.support.language_services import run_tool
@@ -24,11 +21,6 @@ from tests.support.repository import ROOT
 from tests.support.waiting import block_for
 from tests.system.upgrade.last_release import environment_of, extract_release, last_version
 
-RATE_CHECKOUTS = [CheckoutLoad("trypact", "def", clients, False) for clients in (64, 1)]
-RATE_LOADS = [
-    *(replace(USUAL, handler=handler) for handler in ("plain", "session", "django")),
-    replace(USUAL, handler="plain", database="mariadb"),
-]
 COUNTED_TRANSFERS = 60
 # Each of these follows a pause.
 SPARSE_TRANSFERS = 5
@@ -48,19 +40,7 @@ def release(plan: Plan) -> Iterator[Step]:
     sparse = replace(USUAL, clients=1)
     seconds = 10.0 + 2 * SPARSE_TRANSFERS * ID_AGE_MAX_S
     yield _step(f"counts of {_sparse_name(sparse)}", seconds, partial(sparse_counts, sparse))
-    yield from rates(plan)
     yield from order(plan)
-
-
-def rates(plan: Plan) -> Iterator[Step]:
-    """The part of `release` that compares the rates of the checkout and of Python's functions."""
-    seconds = 20.0 + 2 * (4 * plan.rounds - 1) * plan.seconds
-    for checkout in RATE_CHECKOUTS:
-        name = f"checkout, {checkout_loads.describe(checkout)}"
-        yield _step(f"rate of {name}", seconds, partial(_rates, plan, name, Shops, checkout))
-    for load in installed(RATE_LOADS):
-        name = _name(load)
-        yield _step(f"rate of {name}", seconds, partial(_rates, plan, name, System, load))
 
 
 def order(plan: Plan) -> Iterator[Step]:
@@ -113,18 +93,6 @@ def _cpu(plan: Plan, load: TransferLoad, processes: Processes, tree: Path) -> It
             system.prepare(load, plan.warm_up_seconds)
         turns = in_turns(systems, turn, 2 * plan.rounds - 1)
     yield from _cpu_rounds(_name(load), turns)
-
-
-def _rates(
-    plan: Plan, name: str, deploy: Any, load: Any, processes: Processes, tree: Path
-) -> Iterator[Comparison]:
-    with contextlib.ExitStack() as stack:
-        systems = [deploy(processes, stack, tree=each) for each in (tree, ROOT)]
-        for system in systems:
-            system.prepare(load, 2 * plan.warm_up_seconds)
-        turns = in_turns(systems, lambda one: one.turn(load, plan.seconds), 4 * plan.rounds - 1)
-    for released, now in by_round(turns):
-        yield Comparison(name, RATE, released.rate, now.rate)
 
 
 def _order(plan: Plan, processes: Processes, tree: Path) -> Iterator[Comparison]:

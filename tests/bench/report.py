@@ -72,6 +72,7 @@ def _release_tables(results: BenchmarkResults) -> Iterator[Table]:
         (results.library_comparisons, transfer_tables.library_comparisons),
         (results.refusals, transfer_tables.refusals),
         (results.plain_handlers, transfer_tables.plain_handlers),
+        (results.rates, _rate_table),
         (results.comparisons, _release_table),
     ):
         if found:
@@ -100,6 +101,15 @@ def _range_of_rounds(budget: Budget) -> str:
     if len(budget.rounds) == 1:
         return "only one"
     return " to ".join(map(budget.form.format, (min(budget.rounds), max(budget.rounds))))
+
+
+def _rate_table(results: BenchmarkResults) -> Table:
+    rows = [
+        [one.load, f"{one.released:,.0f}", f"{one.now:,.0f}", f"{one.ratio:.2f} x"]
+        for one in results.rates
+    ]
+    release = results.rates[0].release
+    return Table("Transactions per second", ["load", release, "now", f"now / {release}"], rows)
 
 
 def _release_table(results: BenchmarkResults) -> Table:

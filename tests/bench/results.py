@@ -169,8 +169,22 @@ class Comparison(msgspec.Struct, frozen=True):
     figure: str
     released: float
     now: float
-    # Whether it is a count, which hardly depends on the machine, or else CPU time or a rate.
+    # Whether it is a count, which hardly depends on the machine, or else CPU time.
     is_count: bool = False
+
+    @property
+    def ratio(self) -> float:
+        return self.now / self.released
+
+
+class ComparedRate(msgspec.Struct, frozen=True):
+    """The transactions per second of a load, in the last release and in the working tree."""
+
+    load: str
+    # The version of that release.
+    release: str
+    released: float
+    now: float
 
     @property
     def ratio(self) -> float:
@@ -358,6 +372,7 @@ class BenchmarkResults(msgspec.Struct):
     baskets: list[Basket] = []
     checkouts: list[Checkout] = []
     one_process_checkouts: list[Checkout] = []
+    rates: list[ComparedRate] = []
     comparisons: list[Comparison] = []
     # The version that the comparisons use.
     last_release: str = ""
