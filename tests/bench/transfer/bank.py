@@ -151,10 +151,10 @@ def blocking_fence(url: str) -> SqlAlchemyFence:
     if url.startswith("mysql:"):
         url = url.replace("mysql:", "mysql+pymysql:")
         return SqlAlchemyFence(create_engine(url, pool_size=8, isolation_level="READ COMMITTED"))
-    # The pool tests each idle connection that it hands out. In the default order, the number of
+    # The pool tests each idle connection that it hands out. In the order of 0.9.0, the number of
     # these round trips would depend on how many connections a bank happened to open at startup.
-    is_counted = bool(os.environ.get("BANK_IS_COUNTED"))
-    return SqlAlchemyFence(postgresql_engine(url, pool_use_lifo=is_counted))
+    options = {"pool_use_lifo": True} if os.environ.get("BANK_IS_COUNTED") else {}
+    return SqlAlchemyFence(postgresql_engine(url, **options))
 
 
 def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: str) -> None:
