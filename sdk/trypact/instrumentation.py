@@ -62,14 +62,9 @@ def current() -> Context | None:
     return _current.get()
 
 
-@contextmanager
-def bound(context: Context) -> Iterator[None]:
-    """Set the current context inside the block."""
-    token = _current.set(context)
-    try:
-        yield
-    finally:
-        _current.reset(token)
+def bound(context: Context) -> AbstractContextManager[object]:
+    """Set the current context until the end of the `with` block that takes the result."""
+    return _current.set(context)
 
 
 class LogFilter(logging.Filter):
@@ -162,7 +157,7 @@ class LockWaitObserver(HandlerObserver, Protocol):
 
 def handler_context(
     calls: Sequence[Call[Any]], observer: HandlerObserver | None
-) -> AbstractContextManager[None]:
+) -> AbstractContextManager[object]:
     """Bind the logging context and the observer's spans for one call, or the calls of a batch."""
     first = calls[0]
     one = len(calls) == 1

@@ -198,8 +198,7 @@ class SqlTransaction(SqlConnection):
         """Reject a handler's attempt to end the transaction."""
         self.reject(f"must not {how}; trypact ends the local transaction")
 
-    @contextmanager
-    def rejecting_commit(self, connection: object) -> Iterator[None]:
+    def rejecting_commit(self, connection: object) -> AbstractContextManager[None]:
         """Reject the methods of a DB-API connection that commit without the library's events."""
         methods: dict[str, Callable[..., object]] = {"commit": lambda: self.reject_end("commit")}
         # MySQL commits the open transaction at a BEGIN, and when autocommit is turned on.
@@ -207,8 +206,7 @@ class SqlTransaction(SqlConnection):
             methods["begin"] = lambda: self.reject_end("call begin(), which commits")
         if self.is_mysql and callable(getattr(type(connection), "autocommit", None)):
             methods["autocommit"] = partial(self._set_autocommit, connection)
-        with hiding_methods(connection, methods):
-            yield
+        return hiding_methods(connection, methods)
 
     def _set_autocommit(self, connection: Any, *arguments: object, **options: object) -> object:
         # The drivers have different names for the only parameter.

@@ -11,5 +11,5 @@ from typing import Any
 
 def adapt_to_pooler(connection: Any, backend_pid: int) -> None:
     """Turn off prepared statements if a sync or async connection leads to a pooler."""
-    if connection.info.backend_pid != backend_pid:
+    if connection.pgconn.backend_pid != backend_pid:
         connection.prepare_threshold = None

@@ -1,6 +1,7 @@
 """Begins a transaction of SQLAlchemy in each kind of database."""
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable
+from contextlib import ExitStack
 
 from sqlalchemy import Connection
 
@@ -28,10 +29,10 @@ class EngineBackend:
         """Whether the driver commits each statement, although SQLAlchemy has begun."""
         return False
 
-    def begin_writing(self, connection: Connection) -> AbstractContextManager[None]:
-        """Begin a durable transaction, and return a context that the caller leaves after it."""
+    def begin_writing(self, connection: Connection) -> Callable[[], None] | None:
+        """Begin a durable transaction. If writers queue, return a function that ends its turn."""
         connection.begin()
-        return nullcontext()
+        return None
 
 
 class _PostgreSql(EngineBackend):
@@ -66,7 +67,10 @@ class _MySql(EngineBackend):
 
 
 class _Sqlite(EngineBackend):
-    begin_writing = staticmethod(sqlite.begin_writing)
+    def begin_writing(self, connection: Connection) -> Callable[[], None]:
+        turn = ExitStack()
+        turn.enter_context(sqlite.begin_writing(connection))
+        return turn.close
 
 
 _BACKENDS = {"postgresql": _PostgreSql(), "mysql": _MySql(), "sqlite": _Sqlite()}

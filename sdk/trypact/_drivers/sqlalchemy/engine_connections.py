@@ -82,16 +82,14 @@ class EngineConnections:
         return connect_in_fence_pool(engine) if self._uses_fence_pool else engine.connect()
 
     def _take_watched(self, watch: Watch) -> Connection:
-        token = _own_checkout.set((self._engine.dialect, watch))
         try:
-            return self._take()
+            with _own_checkout.set((self._engine.dialect, watch)):
+                return self._take()
         except TrypactError:
             raise
         except Exception as error:
             # Not all errors of async drivers are wrapped.
             raise FenceUnavailable(driver_message(error)) from error
-        finally:
-            _own_checkout.reset(token)
 
 
 def _discard(connection: Connection) -> None:
