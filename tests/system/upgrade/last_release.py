@@ -1,7 +1,7 @@
-"""The files of the last release, which the changelog and its history determine.
+"""The files of the last release.
 
 The first section of the changelog describes the working tree, and the second names the last
-release. The commit of a release is the newest commit whose changelog starts with its section.
+release.
 """
 
 import io
@@ -19,7 +19,8 @@ from typing import Any, NamedTuple
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, ServerProcess
 
-_CHANGELOG = "CHANGELOG.md"
+# The commit of each release that the tests extract by its version. Many clones lack the tags.
+COMMITS = {"0.9.0": "1c222423c47856f1269ed325f97324be61d5cd8d"}
 
 
 class Release(NamedTuple):
@@ -31,71 +32,49 @@ class ReleaseUnavailable(Exception):
     """This copy of the repository does not contain the release."""
 
 
-def last_version(repository: Path = ROOT) -> str:
+def last_version() -> str:
     """Return the version that precedes the working tree. This needs no history."""
-    return _headings((repository / _CHANGELOG).read_text())[1]
+    return str(re.findall(r"(?m)^## (.+)", (ROOT / "CHANGELOG.md").read_text())[1])
 
 
-def last_release(repository: Path = ROOT) -> Release:
-    """Return the release that precedes the working tree. Raises like `find_release`."""
-    return find_release(last_version(repository), repository)
+def find_release(version: str) -> Release:
+    """Return the release of a version. Raises ValueError if its commit is not recorded."""
+    if version not in COMMITS:
+        raise ValueError(f"add the commit of release {version} to COMMITS in {__file__}")
+    return Release(version, COMMITS[version])
 
 
-def find_release(version: str, repository: Path = ROOT) -> Release:
-    """Return the newest commit whose changelog starts with the section of a version.
-
-    Raises:
-        ReleaseUnavailable: the copy is an archive or a shallow clone.
-        ValueError: the complete history has no such commit.
-    """
-    # The commit is either the head, or a parent of the commit that has added the next section.
-    # `-m` also finds a section that a merge has added.
-    log = ("log", "--topo-order", "-m", "--no-patch", "--format=%P", "-G^## ", "--", _CHANGELOG)
-    candidates = _git(repository, "rev-parse", "HEAD") + _git(repository, *log)
-    for commit in candidates.split():
-        if _headings(_git(repository, "show", f"{commit}:{_CHANGELOG}"))[:1] == [version]:
-            return Release(version, commit)
-    raise _missing(version, repository)
-
-
-def _headings(changelog: str) -> list[str]:
-    return re.findall(r"(?m)^## (.+)", changelog)
-
-
-def _git(repository: Path, *arguments: str) -> str:
+def _git(*arguments: str) -> str:
     """Return the output of a command, which is empty if its commit or file does not exist."""
-    if not (shutil.which("git") and (repository / ".git").exists()):
+    if not (shutil.which("git") and (ROOT / ".git").exists()):
         raise ReleaseUnavailable("a release can be read only from a clone, with git")
     command = ["git", *arguments]
-    done = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
-    return done.stdout
-
-
-def _missing(version: str, repository: Path) -> Exception:
-    if _git(repository, "rev-parse", "--is-shallow-repository").strip() == "true":
-        return ReleaseUnavailable(f"this clone lacks release {version}: git fetch --unshallow")
-    return ValueError(f"the history has no release {version}; see docs/how-to/release.md")
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
 
 
 def released_files(folder: str) -> list[str]:
     """Return the paths below a folder of the last release, or none if it is unavailable."""
     try:
-        commit = last_release().commit
+        commit = find_release(last_version()).commit
+        return _git("ls-tree", "-r", "--name-only", f"{commit}:{folder}").splitlines()
     except ReleaseUnavailable, ValueError:
         # This runs while pytest collects tests. The fixture `release` reports the error.
         return []
-    return _git(ROOT, "ls-tree", "-r", "--name-only", f"{commit}:{folder}").splitlines()
 
 
-def extract_release(folder: Path, repository: Path = ROOT, release: Release | None = None) -> None:
+def extract_release(folder: Path, release: Release | None = None) -> None:
     """Write the files of a release, by default of the last one, into a folder.
 
-    Raises ReleaseUnavailable, or ValueError if the history contradicts the changelog.
+    Raises:
+        ReleaseUnavailable: the copy is an archive or a shallow clone.
+        ValueError: the commit of the release is wrong or not recorded.
     """
-    version, commit = release or last_release(repository)
-    if not _git(repository, "cat-file", "-t", commit):
-        raise _missing(version, repository)
-    archive = subprocess.check_output(["git", "archive", commit], cwd=repository)
+    version, commit = release or find_release(last_version())
+    if not _git("cat-file", "-t", commit):
+        if _git("rev-parse", "--is-shallow-repository").strip() == "true":
+            raise ReleaseUnavailable(f"this clone lacks release {version}: git fetch --unshallow")
+        raise ValueError(f"the history lacks the commit {commit} of release {version}")
+    archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder)
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
