@@ -1,6 +1,7 @@
 """Reads the alerting rules and runs promtool."""
 
 import subprocess
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ FOLDER = ROOT / "deploy/prometheus"
 ALERTS = FOLDER / "alerts.yml"
 
 
+@cache
 def rules() -> dict[str, dict[str, Any]]:
     groups = YAML(typ="safe").load(ALERTS.read_text())["groups"]
     return {rule["alert"]: rule for group in groups for rule in group["rules"]}
