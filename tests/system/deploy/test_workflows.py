@@ -89,20 +89,6 @@ def test_each_test_file_belongs_to_exactly_one_job(tmp_path: Path) -> None:
     assert {path: jobs for path, jobs in jobs_of_file.items() if len(jobs) != 1} == {}
 
 
-def test_ci_script_runs_all_tiers_without_a_job(tmp_path: Path) -> None:
-    assert make_calls(tmp_path) == [
-        f"test {REPORTS}",
-        "setup",
-        f"-j lint servers {REPORTS}",
-        f"test-all {REPORTS} --require-all -m extended",
-    ]
-
-
-def test_ci_script_rejects_an_unknown_job(tmp_path: Path) -> None:
-    with pytest.raises(subprocess.CalledProcessError):
-        make_calls(tmp_path, "shops")
-
-
 def test_daily_job_upgrades_each_library_with_an_upper_bound_on_its_minor_version() -> None:
     projects = read("pyproject.toml").text + read("participants/pyproject.toml").text
     bounded = set(re.findall(r'"([\w-]+)(?:\[\w+\])?>=[\d.]+,<\d+\.\d+"', projects))

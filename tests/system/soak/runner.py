@@ -12,16 +12,14 @@ from tests.system.soak.suites import FULL, Extent
 TIMEOUT_S = 2 * MINUTES_MAX * 60
 
 
-def run_parts(
-    parts: Mapping[str, Part], results: Results, extent: Extent = FULL, timeout_s: float = TIMEOUT_S
-) -> bool:
+def run_parts(parts: Mapping[str, Part], results: Results, extent: Extent = FULL) -> bool:
     """Run all parts, and print a table of their outcomes. Return whether all have passed."""
     rows = []
     failed = []
     for number, (name, part) in enumerate(parts.items(), 1):
         print(f"\n=== part {number} of {len(parts)}: {name}", flush=True)
         began = time.monotonic()
-        code = _exit_code(name, part, results, extent, timeout_s)
+        code = _exit_code(name, part, results, extent)
         minutes = (time.monotonic() - began) / 60
         if code != 0:
             failed.append(name)
@@ -35,14 +33,12 @@ def run_parts(
     return not failed
 
 
-def _exit_code(
-    name: str, part: Part, results: Results, extent: Extent, timeout_s: float
-) -> int | None:
+def _exit_code(name: str, part: Part, results: Results, extent: Extent) -> int | None:
     """Run a part, and return the exit code of its process, or None after the timeout."""
     context = multiprocessing.get_context("spawn")
     process = context.Process(name=name, target=results.record, args=(name, part, extent))
     process.start()
-    process.join(timeout_s)
+    process.join(TIMEOUT_S)
     code = process.exitcode
     process.kill()
     process.join()

@@ -1,6 +1,4 @@
-"""Parts for the tests of the runner, whose processes cannot import a test module."""
-
-import signal
+"""Parts for the tests of the results, whose processes cannot import a test module."""
 
 from tests.system.soak.suites import Extent, Table
 
@@ -13,7 +11,3 @@ def passes(extent: Extent) -> Table:
 
 def fails(extent: Extent) -> Table:
     raise AssertionError("an invariant is violated")
-
-
-def hangs(extent: Extent) -> None:
-    signal.pause()

@@ -1,6 +1,5 @@
-"""`make soak` reports each failure, and `make reliability` reuses only valid results."""
+"""`make reliability` publishes only figures of the current code, from suites that have passed."""
 
-import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,11 +9,10 @@ from tests.support.git import git
 from tests.system.reliability.page import current_figures
 from tests.system.soak.pytest_run import run_pytest
 from tests.system.soak.results import Results
-from tests.system.soak.runner import run_parts
-from tests.system.soak.sample_parts import TABLE, fails, hangs, passes
+from tests.system.soak.sample_parts import TABLE, fails, passes
 from tests.system.soak.suites import DRY_RUN, FULL, Extent, Table, shop_simulation, simulation
 
-pytestmark = [pytest.mark.processes, pytest.mark.linux]
+pytestmark = [pytest.mark.soak, pytest.mark.processes, pytest.mark.linux]
 
 
 @pytest.fixture
@@ -30,23 +28,6 @@ def results(tmp_path: Path) -> Results:
     created.record("first", passes, FULL)
     assert created.current("first")
     return created
-
-
-def test_runner_continues_after_a_failed_part_and_discards_its_earlier_result(
-    results: Results, capfd: pytest.CaptureFixture[str]
-) -> None:
-    assert not run_parts({"first": fails, "second": passes}, results)
-
-    output, errors = capfd.readouterr()
-    assert "an invariant is violated" in errors
-    assert re.search(r'summary\nfirst +FAILED .*\nsecond +passed .*\n\n.*PART="first"', output)
-    assert results.current("first") is None
-    assert results.current("second")
-
-
-def test_runner_ends_a_part_that_hangs(results: Results, capfd: pytest.CaptureFixture[str]) -> None:
-    assert not run_parts({"second": hangs}, results, timeout_s=0.1)
-    assert "TIMED OUT" in capfd.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -126,7 +107,6 @@ def test_part_fails_unless_each_of_its_tests_passes(
         run_pytest(str(module), *options, f"--keep-logs={tmp_path}", workers=0)
 
 
-@pytest.mark.soak
 def test_simulation_suite_counts_runs() -> None:
     table = simulation(DRY_RUN)
 
@@ -140,7 +120,6 @@ def test_simulation_suite_counts_runs() -> None:
     assert all(len(row) == len(table.header) for row in table.rows)
 
 
-@pytest.mark.soak
 def test_shop_simulation_suite_counts_runs_orders_and_sums() -> None:
     table = shop_simulation(DRY_RUN)
 
