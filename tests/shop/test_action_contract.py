@@ -13,6 +13,8 @@ from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 
+pytestmark = pytest.mark.long
+
 _RESERVE = {"order_id": 7, "lines": [{"sku_id": 1, "quantity": 5}, {"sku_id": 2, "quantity": 1}]}
 _FREEZE = {"order_id": 7, "user_id": 1, "amount": 30}
 _USE = {"order_id": 7, "user_id": 1, "coupon_id": 11, "price_cents": 800}

@@ -61,6 +61,7 @@ def test_seller_redeems_a_voucher_once(buyer: StorefrontUser, seller: Storefront
     assert "Cancel and refund" not in buyer.page
 
 
+@pytest.mark.soak
 def test_buyer_cancels_a_voucher_before_its_redemption(
     buyer: StorefrontUser, seller: StorefrontUser
 ) -> None:
@@ -74,6 +75,7 @@ def test_buyer_cancels_a_voucher_before_its_redemption(
     assert " is refunded." in seller.problem()
 
 
+@pytest.mark.soak
 def test_download_shows_its_code_at_once(buyer: StorefrontUser) -> None:
     order(buyer, seed.DOWNLOAD.type)
 
@@ -82,6 +84,7 @@ def test_download_shows_its_code_at_once(buyer: StorefrontUser) -> None:
     assert "Cancel and refund" not in buyer.page
 
 
+@pytest.mark.soak
 def test_seller_accepts_a_booking_and_checks_its_buyer_in(
     buyer: StorefrontUser, seller: StorefrontUser
 ) -> None:

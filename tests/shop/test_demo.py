@@ -78,6 +78,7 @@ def test_demo_prints_an_invariant_when_it_is_broken_or_on_request(
     assert " ".join(capsys.readouterr().out.split()) == f"✗ 1 of 2 Money {held}spent: 7 ≠ 9"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("number", "code"),
     [

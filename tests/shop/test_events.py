@@ -315,6 +315,7 @@ async def test_member_service_adds_each_event_of_a_backlog_once(
         await wait_for_spending(members, 3, 711)
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_member_service_follows_an_embedded_broker_that_starts_later_and_restarts(
     members: Engine, tmp_path: Path

@@ -57,6 +57,7 @@ def test_order_log_names_the_seller_that_has_agreed_to_a_refund(
     wait_for("the refund is logged", is_refunded, TIMEOUT)
 
 
+@pytest.mark.soak
 def test_order_page_is_complete_when_inventory_is_down(
     cluster: ShopCluster, user: StorefrontUser
 ) -> None:

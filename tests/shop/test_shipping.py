@@ -155,6 +155,7 @@ def test_each_shop_ships_its_order(cluster: ShopCluster) -> None:
     assert receive(cluster, second).order.status == RECEIVED
 
 
+@pytest.mark.soak
 def test_shops_ship_at_the_same_time(cluster: ShopCluster) -> None:
     order = place(cluster)
     numbers = [shop.order_id for shop in order.shops] * 2
@@ -198,6 +199,7 @@ def short_receipt(cluster: ShopCluster) -> Iterator[None]:
     child.start(cluster.environment())
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("short_receipt")
 def test_shipped_order_is_received_by_its_timer(cluster: ShopCluster) -> None:
     order = place(cluster)

@@ -94,6 +94,7 @@ def test_shop_command_places_shows_and_lists_orders(buyer: Buyer, run: Run, call
     assert listed["order_id"] == order["order_id"]
 
 
+@pytest.mark.soak
 def test_shop_command_prints_json(buyer: Buyer, run: Run, call: Call) -> None:
     words = ("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "1.00")
     texts = ("--ship-to", "Ada Chen", "138 0000 0001", "Harbour Road 12", "--note", "Ring twice")
@@ -114,6 +115,7 @@ def test_shop_command_prints_json(buyer: Buyer, run: Run, call: Call) -> None:
     assert coupons[0]["state"] == "COUPON_STATE_FREE"
 
 
+@pytest.mark.soak
 def test_call_lists_and_reaches_each_method_of_the_operator(run: Run) -> None:
     listed = dict(line.split(maxsplit=1) for line in run("call")[1].splitlines()[1:])
     assert len(listed) == len(methods_of(OPERATOR))
@@ -127,6 +129,7 @@ def test_call_lists_and_reaches_each_method_of_the_operator(run: Run) -> None:
         assert "was not called" not in err
 
 
+@pytest.mark.soak
 def test_call_ships_an_order_by_packing_its_parcel(buyer: Buyer, call: Call) -> None:
     order_id = buyer.submit(buyer.request()).order_id
     query = {"order_id": order_id, "state": "SHIPMENT_STATE_OPEN"}
@@ -143,6 +146,7 @@ def test_call_ships_an_order_by_packing_its_parcel(buyer: Buyer, call: Call) -> 
     assert shop_order()["parcel"]["parcel_number"] == "SF1"
 
 
+@pytest.mark.soak
 def test_call_fails_when_its_order_is_refused(buyer: Buyer, run: Run, call: Call) -> None:
     request = {"buyer_user_id": buyer.user_id, "lines": [{"sku_id": buyer.sku_id, "quantity": 11}]}
     code, out, err = run("call", "order.SubmitOrder", request)
@@ -152,6 +156,7 @@ def test_call_fails_when_its_order_is_refused(buyer: Buyer, run: Run, call: Call
     assert found["order"]["refusal"]["code"] == "out_of_stock"
 
 
+@pytest.mark.soak
 def test_shop_command_explains_a_refused_order(buyer: Buyer, run: Run) -> None:
     code, out, err = run("place", f"{buyer.sku_id}:11", "--buyer", buyer.user_id)
     assert code == 1
@@ -183,6 +188,7 @@ def test_shop_command_pays_and_cancels_orders(buyer: Buyer, run: Run, call: Call
     assert f"cause: order {cancelled} is CANCELLED; it must be CREATED" in err
 
 
+@pytest.mark.soak
 def test_shop_command_shows_the_snapshots_of_a_repriced_order(
     buyer: Buyer, run: Run, call: Call
 ) -> None:
@@ -198,6 +204,7 @@ def test_shop_command_shows_the_snapshots_of_a_repriced_order(
     assert [each["order"]["pay_amount_cents"] for each in snapshots] == [800, 950]
 
 
+@pytest.mark.soak
 def test_shop_command_reports_a_refunded_payment(buyer: Buyer, run: Run) -> None:
     _, out, _ = run("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "3.00")
     order_id = out.split()[1]
@@ -261,6 +268,7 @@ def test_shop_command_prints_error_cause_and_fix(
     assert out == ""
 
 
+@pytest.mark.soak
 def test_call_reads_the_account_of_a_seller_from_stdin(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -279,6 +287,7 @@ def test_call_reads_the_account_of_a_seller_from_stdin(
     assert register(12)[0] == CONFLICT
 
 
+@pytest.mark.soak
 def test_call_accepts_only_a_complete_shop(call: Call, run: Run) -> None:
     cups = {"shop_id": 9001, "shop_name": "Cups", "ship_expense_cents": 0, "free_from_cents": 0}
     call("inventory.SaveShop", shop=cups | {"commission_bp": 250})
@@ -326,6 +335,7 @@ def test_add_stock_is_applied_once_for_each_request_id(buyer: Buyer, run: Run, c
     assert call("inventory.GetGoods", sku_ids=[buyer.sku_id])["goods"][0]["price_cents"] == 600
 
 
+@pytest.mark.soak
 def test_deposit_without_a_response_shows_its_request_id(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -341,6 +351,7 @@ def _goods(sku_id: int, name: str, cents: int) -> dict[str, object]:
     return details | {"sku_id": sku_id, "shop_id": 1, "goods_name": name} | prices
 
 
+@pytest.mark.soak
 def test_shop_command_adds_stock_deposits_and_coupons(buyer: Buyer, run: Run, call: Call) -> None:
     number = 80_000 + buyer.number
     seed.register(buyer.cluster.channels["member"], seed.Buyer(number, 0, ()))
@@ -365,6 +376,7 @@ def test_shop_command_adds_stock_deposits_and_coupons(buyer: Buyer, run: Run, ca
     assert "refused" in err
 
 
+@pytest.mark.soak
 def test_shop_command_sells_goods_of_a_new_order_type(buyer: Buyer, run: Run, call: Call) -> None:
     def register(number: int, action: str = "supplier.recharge") -> tuple[int, str, str]:
         business = {"type": number, "name": "Top-up", "deliver": action, "is_final": True}
@@ -389,6 +401,7 @@ def test_shop_command_sells_goods_of_a_new_order_type(buyer: Buyer, run: Run, ca
     assert (code, "  received  " in out, "Top-up  13800000001" in out) == (0, True, True)
 
 
+@pytest.mark.soak
 def test_shop_command_reconciles_payments(buyer: Buyer, run: Run, call: Call) -> None:
     _, out, _ = run("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "0.00")
     assert run("pay", out.split()[1])[0] == 0
@@ -405,6 +418,7 @@ def test_shop_command_reconciles_payments(buyer: Buyer, run: Run, call: Call) ->
     assert (code, [each["repaired"] for each in json.loads(out)["differences"]]) == (1, [False])
 
 
+@pytest.mark.soak
 def test_shop_seed_creates_buyable_goods(run: Run) -> None:
     assert run("seed", "--buyers", 2)[0] == 0
     code, _, err = run("seed", "--buyers", 2, "--password", "not public")
@@ -412,6 +426,7 @@ def test_shop_seed_creates_buyable_goods(run: Run) -> None:
     assert run("place", "1002:2", 1003, "--buyer", 1, "--coupon", 101, "--interactive")[0] == 0
 
 
+@pytest.mark.soak
 def test_shop_command_reports_unavailable_services(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -425,6 +440,7 @@ def test_shop_command_reports_unavailable_services(
         assert "trypact shop up" in err
 
 
+@pytest.mark.soak
 def test_shop_up_reports_a_missing_coordinator(run: Run, tmp_path: Path) -> None:
     words = ("up", "--coordinator", "127.0.0.1:1", "--data", tmp_path / "data")
     code, out, err = run(*words)
@@ -434,6 +450,7 @@ def test_shop_up_reports_a_missing_coordinator(run: Run, tmp_path: Path) -> None
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("variable", "service"), [(STOREFRONT_VARIABLE, "storefront"), ("TRYPACT_SHOP_ORDER", "order")]
 )
@@ -458,6 +475,7 @@ def test_shop_up_names_the_service_whose_address_is_in_use(
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.soak
 def test_shop_commands_lead_a_return_through_its_review(
     run: Run, cluster: ShopCluster, buyer: Buyer, call: Call
 ) -> None:
@@ -534,6 +552,7 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     assert "stopping" in up.tail()
 
 
+@pytest.mark.soak
 def test_shop_credentials_restores_the_table_and_keeps_valid_secrets(
     run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -620,6 +639,7 @@ def test_shop_up_requires_tokens_at_its_own_coordinator_only(
                 assert (f"export TRYPACT_TOKEN_FILE={token}" if is_own else "warning: ") in note
 
 
+@pytest.mark.soak
 def test_shop_command_explains_missing_and_foreign_keys(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -629,6 +649,7 @@ def test_shop_command_explains_missing_and_foreign_keys(
         assert (code, cause in err, "TRYPACT_SHOP_CREDENTIALS" in err) == (1, True, True)
 
 
+@pytest.mark.soak
 def test_shop_up_rejects_one_database_for_all_participants(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,6 +89,7 @@ def test_old_form_ships_nothing_when_a_piece_was_refunded_since(
     assert seller.notice() == f"Shop order {number} is shipped, parcel SF1."
 
 
+@pytest.mark.soak
 def test_old_forms_are_rejected_in_the_words_of_a_buyer(
     cluster: ShopCluster, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -164,6 +165,7 @@ def test_old_retry_claims_no_new_order_when_the_order_was_cancelled_since(
         assert user.path == order_path
 
 
+@pytest.mark.soak
 def test_checkout_names_no_user_id_when_the_balance_was_spent_since(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -183,6 +185,7 @@ def test_checkout_names_no_user_id_when_the_balance_was_spent_since(
     )
 
 
+@pytest.mark.soak
 def test_sold_out_goods_cannot_be_added_or_ordered(
     cluster: ShopCluster, user: StorefrontUser
 ) -> None:
@@ -199,6 +202,7 @@ def test_sold_out_goods_cannot_be_added_or_ordered(
         assert ("tea: sold out" in user.open(path), button in user.page) == (True, False)
 
 
+@pytest.mark.soak
 def test_history_lists_each_change_of_the_price_or_the_shipping_fee(
     cluster: ShopCluster, seller: StorefrontUser, goods: Buyer
 ) -> None:

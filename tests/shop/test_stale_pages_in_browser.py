@@ -62,6 +62,7 @@ def stopped(cluster: ShopCluster, name: str) -> Iterator[None]:
         cluster.participants[name].start(cluster.environment())
 
 
+@pytest.mark.soak
 def test_browser_confirms_each_step_of_a_return_after_a_double_click(
     cluster: ShopCluster,
     open_shop: Open,

@@ -73,6 +73,7 @@ def test_storefront_leads_from_the_goods_to_a_paid_order(
     assert "Refunded" in payments
 
 
+@pytest.mark.soak
 def test_storefront_sells_phone_credit_in_a_separate_order(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -102,6 +103,7 @@ def test_storefront_sells_phone_credit_in_a_separate_order(
     assert "created" in user.page
 
 
+@pytest.mark.soak
 def test_storefront_offers_no_payment_when_one_has_arrived(
     cluster: ShopCluster, buyer: StorefrontUser, goods: Buyer
 ) -> None:
@@ -135,6 +137,7 @@ def test_storefront_uses_coins_and_balance(
     assert "status paid" in user.page
 
 
+@pytest.mark.soak
 def test_storefront_records_the_receipt_of_a_parcel(
     cluster: ShopCluster, storefront: str, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -188,6 +191,7 @@ def test_storefront_applies_the_chosen_coupons(
     assert (user.page.count(" checked"), "Place order" in user.page) == (2, False)
 
 
+@pytest.mark.soak
 def test_storefront_keeps_the_recipient_when_the_choice_of_discounts_changes(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -229,6 +233,7 @@ def test_storefront_shows_the_new_price_when_a_discount_was_not_priced(
     assert buyer.path == order
 
 
+@pytest.mark.soak
 def test_storefront_does_not_use_the_default_address_when_the_new_one_is_empty(
     buyer: StorefrontUser, goods: Buyer
 ) -> None:
@@ -242,6 +247,7 @@ def test_storefront_does_not_use_the_default_address_when_the_new_one_is_empty(
     assert "There are no orders" in buyer.open("/orders")
 
 
+@pytest.mark.soak
 def test_storefront_cancels_an_unpaid_order(user: StorefrontUser, goods: Buyer) -> None:
     user.register()
     user.place_order(goods)
@@ -254,6 +260,7 @@ def test_storefront_cancels_an_unpaid_order(user: StorefrontUser, goods: Buyer) 
     goods.wait_for_stock((10, 0, 0))
 
 
+@pytest.mark.soak
 def test_storefront_hides_deleted_orders(user: StorefrontUser, goods: Buyer) -> None:
     user.register()
     user.place_order(goods)
@@ -288,6 +295,7 @@ def test_storefront_shows_a_refused_order_and_keeps_the_cart(
     assert reason in user.open(order)
 
 
+@pytest.mark.soak
 def test_storefront_rejects_an_order_after_the_cart_has_changed_in_another_tab(
     user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -325,6 +333,7 @@ def test_storefront_leads_a_second_click_to_the_placed_order(
     goods.wait_for_stock((9, 1, 0))
 
 
+@pytest.mark.soak
 def test_storefront_shows_the_stock_before_the_order(user: StorefrontUser, goods: Buyer) -> None:
     user.register()
     user.post("/cart", sku_id=str(goods.sku_id), add="10")
@@ -335,6 +344,7 @@ def test_storefront_shows_the_stock_before_the_order(user: StorefrontUser, goods
     assert "Only 10 left" in user.open("/checkout")
 
 
+@pytest.mark.soak
 def test_storefront_finds_an_order_by_each_of_its_numbers(
     cluster: ShopCluster, user: StorefrontUser, storefront: str, goods: Buyer
 ) -> None:
@@ -399,6 +409,7 @@ def test_storefront_sign_in_never_leads_to_another_site(user: StorefrontUser, ta
     assert answer.headers["location"] == "/"
 
 
+@pytest.mark.soak
 def test_storefront_counts_each_of_several_concurrent_clicks(
     user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -415,6 +426,7 @@ def test_storefront_counts_each_of_several_concurrent_clicks(
     assert '<b class="count">16</b>' in user.open("/cart")
 
 
+@pytest.mark.soak
 def test_storefront_rejects_numbers_out_of_range(user: StorefrontUser, goods: Buyer) -> None:
     user.register()
 
@@ -425,6 +437,7 @@ def test_storefront_rejects_numbers_out_of_range(user: StorefrontUser, goods: Bu
         assert user.status == 404
 
 
+@pytest.mark.soak
 def test_storefront_shows_a_cart_with_unknown_goods(
     cluster: ShopCluster, user: StorefrontUser
 ) -> None:
@@ -445,6 +458,7 @@ def test_storefront_shows_a_cart_with_unknown_goods(
     assert "The cart is empty" in user.page
 
 
+@pytest.mark.soak
 def test_storefront_shows_goods_and_orders_without_the_checkout_service(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -486,6 +500,7 @@ def test_storefront_repeats_an_order_whose_outcome_is_unknown(
     goods.wait_for_stock((9, 1, 0))
 
 
+@pytest.mark.soak
 def test_storefront_adds_the_chosen_goods_to_the_cart_after_the_sign_in(
     user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -525,6 +540,7 @@ def test_storefront_office_ships_paid_orders(
     assert shop.status == order_pb2.ORDER_STATUS_SHIPPED
 
 
+@pytest.mark.soak
 def test_storefront_ships_an_order_while_member_notification_and_warehouse_do_not_answer(
     cluster: ShopCluster, buyer: StorefrontUser, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -550,6 +566,7 @@ def shop_order_of(cluster: ShopCluster, user: StorefrontUser) -> str:
     return str(shop.order_id)
 
 
+@pytest.mark.soak
 def test_storefront_shows_invoice_and_notes_to_the_seller(
     cluster: ShopCluster, buyer: StorefrontUser, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -567,6 +584,7 @@ def test_storefront_shows_invoice_and_notes_to_the_seller(
     assert "ERP-9" not in buyer.open(order_page)
 
 
+@pytest.mark.soak
 def test_storefront_shows_the_order_as_placed_to_buyer_and_seller(
     cluster: ShopCluster, buyer: StorefrontUser, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -585,6 +603,7 @@ def test_storefront_shows_the_order_as_placed_to_buyer_and_seller(
     assert seller.status == 404
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("no_periodic_query")
 @pytest.mark.parametrize(
     ("path", "text"),
@@ -613,6 +632,7 @@ def test_page_of_an_unpaid_order_finds_its_lost_callback(
     wait_for("the order is paid", lambda: status() == order_pb2.ORDER_STATUS_PAID, TIMEOUT)
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("no_periodic_query")
 def test_storefront_compares_payments_with_the_bill(
     cluster: ShopCluster, platform: StorefrontUser
@@ -641,6 +661,7 @@ def place_shipped_order(
     return order
 
 
+@pytest.mark.soak
 def test_answer_from_an_outdated_page_does_not_change_a_return(
     cluster: ShopCluster, storefront: str, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -694,6 +715,7 @@ def test_storefront_refunds_single_pieces(
     goods.wait_for_stock((9, 0, 0))
 
 
+@pytest.mark.soak
 def test_storefront_leads_buyer_seller_and_platform_through_a_return(
     cluster: ShopCluster,
     user: StorefrontUser,
@@ -813,6 +835,7 @@ def test_storefront_changes_only_returns_of_the_user(
     assert "Return ended" in user.page
 
 
+@pytest.mark.soak
 def test_storefront_office_changes_the_price_of_an_unpaid_order(
     seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -831,6 +854,7 @@ def test_storefront_office_changes_the_price_of_an_unpaid_order(
     assert goods.cluster.order.GetOrder(request, timeout=TIMEOUT).order.pay_amount_cents == 2050
 
 
+@pytest.mark.soak
 def test_storefront_rejects_large_numbers_in_all_numeric_fields(
     cluster: ShopCluster, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -850,6 +874,7 @@ def test_storefront_rejects_large_numbers_in_all_numeric_fields(
             assert seller.status == 422, (path, name, digits)
 
 
+@pytest.mark.soak
 def test_storefront_preselects_a_piece_when_one_item_is_left(
     cluster: ShopCluster, buyer: StorefrontUser, goods: Buyer
 ) -> None:
@@ -866,6 +891,7 @@ def test_storefront_preselects_a_piece_when_one_item_is_left(
     assert re.findall(r'name="pieces".*value="(\d)"', buyer.page) == ["1"]
 
 
+@pytest.mark.soak
 def test_storefront_opens_the_office_with_the_open_work_after_the_sign_in(
     cluster: ShopCluster, user: StorefrontUser, buyer: StorefrontUser, platform: StorefrontUser
 ) -> None:

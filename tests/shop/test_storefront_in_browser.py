@@ -167,6 +167,7 @@ def test_browser_shows_the_points_the_text_and_each_parcel_of_a_split_order(
     goods.wait_for_local_stock((0, 0, 2))
 
 
+@pytest.mark.soak
 def test_browser_leads_from_a_closed_payment_back_to_the_order(
     open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -322,6 +323,7 @@ def test_browser_refunds_a_paid_order(open_shop: Open, user: StorefrontUser, goo
     goods.wait_for_stock((10, 0, 0))
 
 
+@pytest.mark.soak
 def test_browser_sells_without_javascript(open_shop: Open, goods: Buyer) -> None:
     page = open_shop(java_script_enabled=False)
     sign_in(page)
@@ -340,6 +342,7 @@ def test_browser_sells_without_javascript(open_shop: Open, goods: Buyer) -> None
     expect_status(page, "Paid")
 
 
+@pytest.mark.soak
 def test_browser_sells_by_keyboard(open_shop: Open, goods: Buyer) -> None:
     page = open_shop()
     sign_in(page)
@@ -371,6 +374,7 @@ def test_browser_sells_by_keyboard(open_shop: Open, goods: Buyer) -> None:
     expect_status(page, "Waiting for payment")
 
 
+@pytest.mark.soak
 def test_browser_keeps_focus_and_scroll_position_when_a_form_reloads_its_page(
     open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -424,6 +428,7 @@ def test_browser_switches_between_the_sample_accounts_of_an_appealed_return(
     expect(page.get_by_role("status")).to_contain_text("The refund has started")
 
 
+@pytest.mark.soak
 def test_accessibility_check_fails_for_low_contrast(open_shop: Open) -> None:
     page = open_shop("/sign-in")
     page.locator("h1").evaluate("(heading) => heading.style.color = '#222'")

@@ -50,6 +50,7 @@ def test_checkout_places_an_order_when_the_balance_service_hangs(
 
 
 # Each case restarts a process.
+@pytest.mark.soak
 @pytest.mark.parametrize("service", soak_except(NEEDED_BY, "order"))
 def test_storefront_error_names_no_address_or_variable_when_a_service_is_down(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer, service: str

@@ -209,6 +209,7 @@ def test_shop_servers_reject_foreign_host_names(cluster: ShopCluster, storefront
         assert response.status_code == 421, url
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("role", "requests_max"),
     [
@@ -250,6 +251,7 @@ async def test_storefront_survives_hostile_values(
     assert await find_faults(guest, paths, FOLDER, requests_max) == {}
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("requests_max", [6, pytest.param(ALL, marks=pytest.mark.soak)])
 async def test_payment_pages_survive_hostile_values(
     cluster: ShopCluster, requests_max: int

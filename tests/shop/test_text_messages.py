@@ -22,6 +22,7 @@ from tests.support.shop.participant_harness import ParticipantHarness
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.soak
 @on_all_databases
 def test_text_message_is_sent_after_an_outage_of_the_provider(cluster: ShopCluster) -> None:
     buyer, url = Buyer(cluster), f"http://{cluster.gateway.endpoint}"

@@ -420,6 +420,7 @@ def test_order_is_shipped_when_all_its_parcels_are_packed(cluster: ShopCluster) 
     sender.wait_for_local_stock((0, 0, 4))
 
 
+@pytest.mark.soak
 def test_parcel_leaves_by_itself_and_a_refund_takes_the_other_one(cluster: ShopCluster) -> None:
     sender = Sender(cluster)
     first, _ = sender.parcels()
@@ -442,6 +443,7 @@ def test_parcel_leaves_by_itself_and_a_refund_takes_the_other_one(cluster: ShopC
     assert {stock.warehouse_id: stock.sold for stock in stocks} == {1: 3, 2: 0}
 
 
+@pytest.mark.soak
 def test_packed_parcel_leaves_when_the_seller_has_shipped_the_other_one(
     cluster: ShopCluster,
 ) -> None:
@@ -466,6 +468,7 @@ def test_parcels_of_a_refunded_order_are_put_back(cluster: ShopCluster) -> None:
     assert raised.value.code() is grpc.StatusCode.FAILED_PRECONDITION
 
 
+@pytest.mark.soak
 def test_parcels_of_an_order_that_its_shop_has_shipped_leave_the_warehouse(
     cluster: ShopCluster,
 ) -> None:

@@ -232,6 +232,7 @@ async def test_console_restarts_and_ends_with_the_coordinator(tmp_path: Path) ->
         await end_of(second)
 
 
+@pytest.mark.soak
 @pytest.mark.linux
 async def test_frozen_console_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     before = children_of(os.getpid())
@@ -263,6 +264,7 @@ async def test_frozen_worker_is_replaced(tmp_path: Path, postgres_url: str) -> N
         await parent.stop()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("workers", ["1", "2"])
 async def test_serve_notifies_the_watchdog_of_systemd(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, postgres_url: str, workers: str

@@ -207,6 +207,7 @@ async def test_failing_pivot_is_decided_in_a_dialog(open_page: Open, tmp_path: P
         await page.close()
 
 
+@pytest.mark.soak
 async def test_rate_limit_is_paused_and_resumed_in_a_dialog(open_page: Open) -> None:
     settings = RuntimeSettings(heartbeat_timeout_ms=900_000)
     async with run_harness(settings=settings) as harness, console_of(harness) as url:
@@ -261,6 +262,7 @@ async def incident() -> AsyncIterator[tuple[Harness, str]]:
         yield harness, url
 
 
+@pytest.mark.soak
 async def test_first_screen_of_a_stuck_transaction_has_facts_one_action_and_the_chart(
     incident: tuple[Harness, str], open_page: Open
 ) -> None:
@@ -280,6 +282,7 @@ async def test_first_screen_of_a_stuck_transaction_has_facts_one_action_and_the_
     assert re.findall(r"(?m)^(\w[\w ]*):", printed)[: len(labels)] == labels
 
 
+@pytest.mark.soak
 async def test_message_of_an_exception_is_shown_only_on_request(
     incident: tuple[Harness, str], open_page: Open
 ) -> None:
@@ -294,6 +297,7 @@ async def test_message_of_an_exception_is_shown_only_on_request(
     assert "Message:      'bob'" in (await explain("--payloads")).out
 
 
+@pytest.mark.soak
 async def test_columns_of_the_causes_line_up(
     incident: tuple[Harness, str], open_page: Open
 ) -> None:
@@ -305,6 +309,7 @@ async def test_columns_of_the_causes_line_up(
     assert len(set(first)) == 3
 
 
+@pytest.mark.soak
 async def test_fold_stays_open_and_focused_while_the_page_updates(
     coordinator: Harness, open_page: Open
 ) -> None:
@@ -355,6 +360,7 @@ async def test_page_updates_itself_and_reports_when_it_cannot(
     errors.clear()
 
 
+@pytest.mark.soak
 async def test_focus_stays_on_a_transaction_while_the_page_updates(
     coordinator: Harness, open_page: Open
 ) -> None:
@@ -369,6 +375,7 @@ async def test_focus_stays_on_a_transaction_while_the_page_updates(
     await expect(focused).to_have_text(xid)
 
 
+@pytest.mark.soak
 async def test_page_keeps_updating_after_back_in_a_dialog(
     coordinator: Harness, open_page: Open
 ) -> None:
@@ -383,6 +390,7 @@ async def test_page_keeps_updating_after_back_in_a_dialog(
     await update_until(page, page.get_by_role("heading", name="back Confirmed"))
 
 
+@pytest.mark.soak
 async def test_page_says_that_it_is_not_updated_while_a_row_or_text_is_selected(
     coordinator: Harness, open_page: Open
 ) -> None:
@@ -402,6 +410,7 @@ async def test_page_says_that_it_is_not_updated_while_a_row_or_text_is_selected(
     await update_until(page, note)
 
 
+@pytest.mark.soak
 async def test_empty_search_shows_its_order_when_that_arrives(
     coordinator: Harness, open_page: Open
 ) -> None:
@@ -413,6 +422,7 @@ async def test_empty_search_shows_its_order_when_that_arrives(
     await update_until(page, page.get_by_role("link", name="order-4711", exact=True))
 
 
+@pytest.mark.soak
 async def test_page_of_a_missing_transaction_is_replaced_when_that_arrives(
     coordinator: Harness, open_page: Open, errors: list[str]
 ) -> None:
@@ -426,6 +436,7 @@ async def test_page_of_a_missing_transaction_is_replaced_when_that_arrives(
     errors.clear()
 
 
+@pytest.mark.soak
 async def test_error_page_is_replaced_when_the_coordinator_returns(
     coordinator: Harness, open_page: Open, errors: list[str]
 ) -> None:
@@ -444,6 +455,7 @@ async def test_error_page_is_replaced_when_the_coordinator_returns(
     errors.clear()
 
 
+@pytest.mark.soak
 async def test_reason_field_counts_bytes_and_cuts_nothing(
     coordinator: Harness, open_page: Open
 ) -> None:
@@ -461,6 +473,7 @@ async def test_reason_field_counts_bytes_and_cuts_nothing(
     await expect(page.get_by_role("status")).to_contain_text("Paused.")
 
 
+@pytest.mark.soak
 async def test_tab_from_before_the_latest_sign_in_signs_out(chromium: Browser) -> None:
     async with run_harness() as secured, console_of(secured) as url:
         _, secret = await secured.coordinator.tokens.create("ada", ["admin"], "test")
@@ -481,6 +494,7 @@ async def test_tab_from_before_the_latest_sign_in_signs_out(chromium: Browser) -
         await context.close()
 
 
+@pytest.mark.soak
 async def test_long_label_fits_a_phone(coordinator: Harness, open_page: Open) -> None:
     key, value = "k" * 64, "v" * 256
     for xid in ("wide-a", "wide-b"):
@@ -498,6 +512,7 @@ async def test_long_label_fits_a_phone(coordinator: Harness, open_page: Open) ->
         assert not await page.evaluate(SCROLLS_SIDEWAYS), path
 
 
+@pytest.mark.soak
 async def test_page_leads_to_sign_in_when_its_token_is_revoked(chromium: Browser) -> None:
     async with run_harness() as secured, console_of(secured) as url:
         tokens = secured.coordinator.tokens
@@ -537,6 +552,7 @@ async def test_foreign_page_can_neither_send_forms_nor_embed_the_console(
     await page.close()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("view", VIEWS)
 async def test_long_branch_name_stays_in_its_column(
     coordinator: Harness, open_page: Open, view: str
@@ -550,6 +566,7 @@ async def test_long_branch_name_stays_in_its_column(
     assert not await page.locator(".row .branch").evaluate(overflows)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("view", soak_except(VIEWS, "narrow"))
 async def test_dotted_name_is_not_broken_within_a_word(
     coordinator: Harness, open_page: Open, view: str
@@ -568,6 +585,7 @@ async def test_dotted_name_is_not_broken_within_a_word(
     assert {path: words for path, words in broken.items() if words} == {}
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("view", soak_except(VIEWS, "narrow"))
 async def test_pages_are_accessible_and_fit_the_window(
     coordinator: Harness, open_page: Open, view: str
@@ -606,6 +624,7 @@ async def test_pages_are_accessible_and_fit_the_window(
         assert not await page.evaluate(SCROLLS_SIDEWAYS), path
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("view", soak_except(VIEWS, "narrow"))
 async def test_labels_of_axes_do_not_overlap(
     coordinator: Harness, open_page: Open, view: str
@@ -665,6 +684,7 @@ async def test_incident_of_10000_transactions_with_two_causes_is_repaired_from_t
         await page.close()
 
 
+@pytest.mark.soak
 async def test_unpaid_order_is_extended_in_a_dialog(open_page: Open) -> None:
     async with run_harness() as harness, console_of(harness) as url:
         await place_unpaid_order(harness)

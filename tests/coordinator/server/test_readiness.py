@@ -232,6 +232,7 @@ async def assert_not_ready_when_it_cannot_forward(address: str) -> None:
     assert Error(raised.value).reason == "NOT_READY"
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_coordinator_hands_over_until_it_reaches_the_participant(
     tmp_path: Path, postgres_server: PostgresServer, postgres_url: str

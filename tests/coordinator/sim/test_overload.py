@@ -156,6 +156,7 @@ def test_overloaded_participant_works_at_its_capacity(capacity: int, variant: st
     assert load.slowest(lambda each: each.admitted_at > 60) < PATIENCE_S
 
 
+@pytest.mark.soak
 def test_burst_keeps_the_participant_busy() -> None:
     load = Initiators(retries=True).offer(with_capacity(200), 1000, 2)
 
@@ -163,6 +164,7 @@ def test_burst_keeps_the_participant_busy() -> None:
     assert 2000 / load.ended[-1].at >= 0.9 * 200
 
 
+@pytest.mark.soak
 def test_calls_are_answered_when_their_stall_ends() -> None:
     async def stalls() -> Answer:
         await asyncio.sleep(7 - now() % 10)
@@ -190,6 +192,7 @@ def test_outage_costs_few_calls_and_little_memory(outage: Callable[[], Awaitable
     assert load.rate(314, 319) >= 29
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "throttled", [Retry(0, "429", Failure.OVERLOADED), Unknown("503", Failure.UNREACHABLE)]
 )
@@ -211,6 +214,7 @@ def test_rate_limit_of_a_gateway_is_used_and_fails_nothing(throttled: Answer) ->
     assert load.rate(0, 120) >= 0.9 * 10
 
 
+@pytest.mark.soak
 def test_distant_participant_gets_its_concurrency_back_after_an_outage() -> None:
     async def distant(call: Call) -> Answer:
         await asyncio.sleep(0.5)
@@ -257,6 +261,7 @@ def test_time_in_the_queue_does_not_count_against_a_call() -> None:
     assert Initiators(branch=once).offer(slow, 2000, 0.5).outcomes() == {"CONFIRM": 1000}
 
 
+@pytest.mark.soak
 def test_sporadic_errors_cause_no_rejections() -> None:
     draw = random.Random(1).random
 
@@ -265,6 +270,7 @@ def test_sporadic_errors_cause_no_rejections() -> None:
     assert load.outcomes() == {"CONFIRM": 2000}
 
 
+@pytest.mark.soak
 def test_slow_tenant_causes_no_rejections_for_the_others() -> None:
     slow = with_capacity(2)
 
@@ -274,6 +280,7 @@ def test_slow_tenant_causes_no_rejections_for_the_others() -> None:
     assert Initiators().offer(with_tenants(2, answer), 10, 20).outcomes() == {"CONFIRM": 200}
 
 
+@pytest.mark.soak
 def test_backlog_of_messages_delays_no_interactive_transaction_of_their_participant() -> None:
     async def scenario(coordinator: Coordinator) -> None:
         for number in range(600):

@@ -175,9 +175,9 @@ def test_relay_starts_transactions_beside_a_backlog_for_a_bad_neighbour(
     assert max(run_virtual(scenario())) < 1.5
 
 
+@pytest.mark.soak
 @busy_and_idle
 @pytest.mark.parametrize("fault", ["down", "overloaded"])
-@pytest.mark.long
 def test_relay_starts_transactions_beside_those_of_a_bad_tenant(
     fault: str, rate: float, tmp_path: Path
 ) -> None:
@@ -197,7 +197,7 @@ def test_relay_starts_transactions_beside_those_of_a_bad_tenant(
     assert max(run_virtual(scenario())) < 1.5
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_relay_starts_transactions_beside_many_kinds_that_are_rejected(tmp_path: Path) -> None:
     verbs = [f"pay{number}" for number in range(40)]
     kinds = itertools.cycle(verbs)
@@ -259,6 +259,7 @@ class Broker:
         return [self._result] * len(messages)
 
 
+@pytest.mark.soak
 @busy_and_idle
 @pytest.mark.parametrize(
     ("seconds", "result"),
@@ -271,7 +272,6 @@ class Broker:
     ],
     ids=["down", "unknown", "hung", "slow", "accepted for a receiver that is down"],
 )
-@pytest.mark.long
 def test_relay_publishes_a_topic_beside_the_backlog_of_a_bad_topic(
     seconds: float, result: PublishResult, rate: float, tmp_path: Path
 ) -> None:

@@ -11,6 +11,7 @@ from trypact_coordinator.core.transaction import Failure
 from tests.coordinator.sim.one_coordinator import PAY, hangs
 from tests.coordinator.sim.open_load import Arrivals, now, offer
 from tests.coordinator.sim.slow_participants import SlowInstance
+from tests.support.marks import soak_except
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
@@ -33,9 +34,7 @@ class Provider:
         return Ok()
 
 
-@pytest.mark.parametrize(
-    "mean_s", [0.01, 1.5, 4, *(pytest.param(s, marks=pytest.mark.soak) for s in (0.5, 3))]
-)
+@pytest.mark.parametrize("mean_s", soak_except([0.01, 0.5, 1.5, 3, 4], 1.5))
 @pytest.mark.parametrize(
     ("rate", "burst", "slow_share"),
     [
@@ -113,6 +112,7 @@ def test_former_rate_returns_within_15_s_after_a_stall(
     assert payments.rate(ends_at + 15, ends_at + 25) > 0.9 * 15
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("mean_s", [1.5, 3])
 def test_former_rate_returns_within_15_s_after_repeated_stalls(mean_s: float) -> None:
     provider, payments = Provider(mean_s, 0.02), Arrivals("pay", PAY, 15)

@@ -127,6 +127,7 @@ def test_django_migration_converts_the_rows_of_0_9(urls: dict[str, str]) -> None
         assert_converted(rows)
 
 
+@pytest.mark.soak
 def test_django_empties_the_tables_between_tests(urls: dict[str, str]) -> None:
     output = manage(urls, f"test --noinput {PACKAGE}.project_tests")
 

@@ -26,7 +26,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 LANGUAGES = [
     pytest.param("go", marks=pytest.mark.go),
-    pytest.param("typescript", marks=pytest.mark.node),
+    pytest.param("typescript", marks=[pytest.mark.node, pytest.mark.soak]),
     pytest.param("spring", marks=[pytest.mark.maven, pytest.mark.soak]),
 ]
 

@@ -94,6 +94,7 @@ def coordinator(tmp_path: Path, processes: None) -> Iterator[Coordinator]:
     server.kill()
 
 
+@pytest.mark.soak
 @pytest.mark.maven
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
 def test_dubbo_call_works_or_cancels_its_order_with_each_setting(

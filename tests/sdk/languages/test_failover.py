@@ -54,8 +54,8 @@ ONLY_ON_POSTGRESQL = {"pgx", "sqlc", "drizzle_no_listeners", "kysely_no_listener
 IGNORES_ERRORS = {"pgx", "sql"}
 LIBRARIES = [
     pytest.param("go", marks=pytest.mark.go),
-    pytest.param("java", marks=pytest.mark.maven),
-    pytest.param("typescript", marks=pytest.mark.node),
+    pytest.param("java", marks=[pytest.mark.maven, pytest.mark.soak]),
+    pytest.param("typescript", marks=[pytest.mark.node, pytest.mark.soak]),
 ]
 # PgBouncer in transaction mode has no prepared statements.
 BEHIND_PGBOUNCER = {"go": "?default_query_exec_mode=exec", "java": "?prepareThreshold=0"}

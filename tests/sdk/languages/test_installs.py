@@ -84,12 +84,10 @@ def for_manager(manager: str, commands: str) -> str:
     return commands.replace("npm install", "pnpm add") if manager == "pnpm" else commands
 
 
+@pytest.mark.soak
 @pytest.mark.node
 # NestJS 11 compiles with `nodenext`, and NestJS 10 with `commonjs`, whose resolution is `node10`.
-@pytest.mark.parametrize(
-    ("manager", "module"),
-    [("npm", "nodenext"), pytest.param("pnpm", "commonjs", marks=pytest.mark.soak)],
-)
+@pytest.mark.parametrize(("manager", "module"), [("npm", "nodenext"), ("pnpm", "commonjs")])
 def test_commonjs_project_builds_elsewhere_and_passes_the_jest_test(
     manager: str, module: str, node_project: Project, tmp_path: Path
 ) -> None:

@@ -189,6 +189,7 @@ async def test_java_example_passes_all_conformance_cases(mysql_url: str) -> None
         )
 
 
+@pytest.mark.soak
 @pytest.mark.maven
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
 def test_java_participant_names_the_remedy_when_jackson_is_too_old() -> None:

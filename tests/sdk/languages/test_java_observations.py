@@ -34,7 +34,7 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 
 pytestmark = [pytest.mark.maven, pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
-BOOTS = [wallet.BOOT, pytest.param(wallet.BOOT_OLDEST, marks=pytest.mark.soak)]
+BOOTS = [wallet.BOOT, wallet.BOOT_OLDEST]
 ACTION = "store.reserve"
 FORMS = ["execute", "block", "thread", "manual", "joined"]
 NAMES_MAX = 100
@@ -214,6 +214,7 @@ def check_broken_observation_handler_changes_no_outcome(store: Store) -> None:
     store.service.process.wait_for("an observation failed.*a broken observation handler")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("boot", BOOTS)
 def test_java_library_reports_to_micrometer(
     boot: str, stock: StockAction, coordinator: tuple[str, str], tmp_path: Path

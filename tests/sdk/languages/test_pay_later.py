@@ -40,10 +40,10 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 SHOPS = [
     ("python", "postgres"),
     ("python", "mysql"),
-    pytest.param("java", "postgres", marks=pytest.mark.maven),
-    pytest.param("java", "mysql", marks=pytest.mark.maven),
+    pytest.param("java", "postgres", marks=[pytest.mark.maven, pytest.mark.soak]),
+    pytest.param("java", "mysql", marks=[pytest.mark.maven, pytest.mark.soak]),
     pytest.param("go", "postgres", marks=pytest.mark.go),
-    pytest.param("typescript", "postgres", marks=pytest.mark.node),
+    pytest.param("typescript", "postgres", marks=[pytest.mark.node, pytest.mark.soak]),
 ]
 SOURCES = {
     "python": "payment/shop.py",

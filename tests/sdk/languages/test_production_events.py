@@ -18,12 +18,13 @@ from tests.support.language_services import TOOL_SECONDS_MAX
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+SOAK = pytest.mark.soak
 TABLE = read_table("production_events")
 # The language of each column, its servers, and its marks. The FastAPI tutorial needs PostgreSQL.
 COLUMNS = {
     "Python": ("python", ["postgres"], []),
     "Go": ("go", ["postgres", "mysql"], [pytest.mark.go]),
-    "Java": ("spring", ["postgres", "mysql"], [pytest.mark.maven, pytest.mark.soak]),
+    "Java": ("spring", ["postgres", "mysql"], [pytest.mark.maven]),
     "TypeScript": ("typescript", ["postgres", "mysql"], [pytest.mark.node]),
 }
 NEXT_CENTS, SHIPPING_CENTS = 1440, 300
@@ -35,11 +36,11 @@ LOCK_WAITS = "SELECT COUNT(*) FROM pg_locks WHERE NOT granted"
 _verified: set[str] = set()
 
 
-def event[TestT: Callable[..., object]](name: str) -> Callable[[TestT], TestT]:
-    """Run a test for each column of the table that survives the event."""
+def event[TestT: Callable[..., object]](name: str, sample: str) -> Callable[[TestT], TestT]:
+    """Run a test for each column of the table that survives the event, and in CI for `sample`."""
     _verified.add(name)
     cases = [
-        pytest.param(language, server, marks=marks)
+        pytest.param(language, server, marks=marks if column == sample else [*marks, SOAK])
         for column, (language, servers, marks) in COLUMNS.items()
         for server in servers
         if TABLE[name][column]
@@ -107,7 +108,7 @@ async def check_releases_of_a_local_pivot(shop: Shop) -> None:
     assert "gift is unknown" in reply.text
 
 
-@event("a rolling deploy stores the order that was paid")
+@event("a rolling deploy stores the order that was paid", sample="Go")
 async def test_checkout_stores_the_paid_order_during_a_rolling_deploy(shop: Shop) -> None:
     await shop.start_next_release()
 
@@ -127,7 +128,10 @@ async def outlast_the_last_check(shop: Shop) -> None:
     await until(lambda: time.monotonic() >= expiry)
 
 
-@event("new orders reserve nothing while the orders database is down, locked or read-only")
+@event(
+    "new orders reserve nothing while the orders database is down, locked or read-only",
+    sample="TypeScript",
+)
 async def test_checkout_reserves_nothing_while_its_database_rejects_writes(
     shop: Shop, orders_server: OrdersServer
 ) -> None:
@@ -158,7 +162,7 @@ async def test_checkout_reserves_nothing_while_its_database_rejects_writes(
     await shop.check()
 
 
-@event("the service leaves a former primary without a restart")
+@event("the service leaves a former primary without a restart", sample="Python")
 async def test_checkout_uses_the_new_primary_after_a_failover(
     shop: Shop, orders_server: OrdersServer
 ) -> None:

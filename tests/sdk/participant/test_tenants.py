@@ -297,6 +297,7 @@ def test_participant_rejects_invalid_databases(tmp_path: Path) -> None:
             trypact.Participant("bank", fence=fences, database=choose)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("tenants", [8, pytest.param(50, marks=pytest.mark.soak)])
 async def test_guide_serves_tenants_on_few_connections_and_restores_one(
     tmp_path: Path, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch, tenants: int

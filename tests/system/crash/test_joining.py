@@ -14,6 +14,7 @@ from trypact._ids import new_xid
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
 from tests.support.counting_participant import TOTAL, Account, Move, participant_of
+from tests.support.marks import soak_except
 from tests.support.repository import ROOT
 from tests.support.servers.process import ServerProcess
 from tests.system.crash.coordinators import Coordinators
@@ -25,7 +26,11 @@ KILLED = -9
 ONLY_SQLITE = pytest.mark.parametrize("journal", ["sqlite"], indirect=True)
 WITHOUT_PIVOT = pytest.mark.parametrize(
     "failpoint",
-    [point for point in Failpoint if point not in (Failpoint.BEFORE_PIVOT, Failpoint.AFTER_PIVOT)],
+    soak_except(
+        (each for each in Failpoint if each not in (Failpoint.BEFORE_PIVOT, Failpoint.AFTER_PIVOT)),
+        Failpoint.BEFORE_DECISION,
+        Failpoint.AFTER_DECISION,
+    ),
     ids=lambda failpoint: failpoint.value,
 )
 WHILE_CALLED = pytest.mark.parametrize("crash_at", ["try", "after try", BEFORE_ANSWER])

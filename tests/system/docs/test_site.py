@@ -122,6 +122,7 @@ def test_sdk_reference_links_every_raised_error_of_the_sdk(site: Path) -> None:
     assert {"TransactionCancelled", "RequestRefused"} <= linked
 
 
+@pytest.mark.soak
 def test_site_fits_a_phone_and_searches_without_other_hosts(
     chromium: Browser, address: str
 ) -> None:
@@ -144,6 +145,7 @@ def test_site_fits_a_phone_and_searches_without_other_hosts(
     assert [url for url in requested if url.startswith("http") and address not in url] == []
 
 
+@pytest.mark.soak
 def test_site_search_finds_the_terms_of_other_projects(chromium: Browser, address: str) -> None:
     page = chromium.new_page(viewport={"width": 400, "height": 800})
     page.set_default_timeout(120_000)

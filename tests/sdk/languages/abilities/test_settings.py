@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 HTTP_CLIENTS = [
     pytest.param("Go", marks=pytest.mark.go),
     pytest.param("Java", marks=[pytest.mark.maven, pytest.mark.soak]),
-    pytest.param("TypeScript", marks=pytest.mark.node),
+    pytest.param("TypeScript", marks=[pytest.mark.node, pytest.mark.soak]),
 ]
 
 
