@@ -76,6 +76,8 @@ REFUSED = {
 }
 
 
+@pytest.mark.long
+@pytest.mark.long_timeouts
 @pytest.mark.parametrize("case", REFUSED)
 async def test_refusal_needs_at_most_five_times_the_memory_of_the_body(
     http: httpx.AsyncClient, case: str

@@ -149,6 +149,8 @@ async def test_invalid_branch_error_names_field(
         await harness.transactions.Get(initiator_pb2.GetRequest(xid="x"))
 
 
+@pytest.mark.long
+@pytest.mark.long_timeouts
 async def test_execute_accepts_request_at_every_limit() -> None:
     most = limits.PAYLOAD_BYTES_MAX
     full = [branch(f"b{i}", payload=b"p" * most) for i in range(8)]

@@ -101,6 +101,8 @@ async def test_new_attempt_waits_for_the_cancels_of_the_previous_attempt(
     assert world.bank.account == (40, 0)
 
 
+@pytest.mark.long
+@pytest.mark.long_timeouts
 async def test_key_finds_the_gap_between_many_cancelled_attempts_with_few_requests(
     execute: Execute, client: trypact.Client, sent: list[rpc.Rpc[Any]]
 ) -> None:

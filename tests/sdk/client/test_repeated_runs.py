@@ -21,6 +21,8 @@ from tests.sdk.client import http_seller as over_http
 from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
+
 XID = "17"
 # An amount to freeze, a message's text, the payload of a Try, or an exception to raise.
 Step = int | str | dict[str, Any] | BaseException

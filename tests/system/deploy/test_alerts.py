@@ -429,6 +429,7 @@ WORKING_WEBHOOKS: dict[str, Series] = {
 }
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("case", [*BROKEN_WEBHOOKS, *WORKING_WEBHOOKS])
 @pytest.mark.promtool
 def test_webhook_alert_fires_only_if_polls_find_results_without_wakes(
@@ -473,6 +474,7 @@ NO_RELAY_NEEDED: dict[str, Series] = {
 }
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("case", [*RELAYS_DOWN, *NO_RELAY_NEEDED])
 @pytest.mark.promtool
 def test_relay_alerts_fire_only_if_events_may_wait(tmp_path: Path, case: str) -> None:
@@ -503,6 +505,7 @@ OUTAGES: dict[str, Series] = {
 }
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("case", OUTAGES)
 @pytest.mark.promtool
 def test_single_rejection_of_an_unavailable_participant_pages(tmp_path: Path, case: str) -> None:
