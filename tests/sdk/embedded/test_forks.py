@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from trypact_coordinator.embedded.forks import Held, kept_from_children
 
+pytestmark = pytest.mark.processes
 
-@pytest.mark.processes
+
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_child_releases_only_the_held_locks_listeners_and_connections(runtime_folder: Path) -> None:
     with ExitStack() as stack:
