@@ -4,6 +4,7 @@ import asyncio
 import gc
 import json
 import logging
+import math
 import os
 import resource
 import shutil
@@ -24,6 +25,7 @@ from trypact import errors
 from trypact._client import connection, sync_connection
 from trypact._client.redirection import isolated
 from trypact._client.routes import embedded_at
+from trypact._clock import now_us
 from trypact.contrib import flask
 from trypact.fence import SqlAlchemyFence
 from trypact_coordinator import bootstrap
@@ -31,6 +33,7 @@ from trypact_coordinator.core.errors import CannotListen
 from trypact_coordinator.embedded import coordinator as embedded
 from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal.sqlite import journal as sqlite_journal
+from trypact_coordinator.runtime.jobs import Jobs
 from trypact_coordinator.server import shared_address
 from trypact_coordinator.server.admin import other_machines
 from trypact_coordinator.server.listen_address import is_shared
@@ -201,6 +204,39 @@ async def test_lost_lease_begins_a_new_term_and_another_worker_serves_meanwhile(
         may_begin.set()
         await until(lambda: cluster.own_address)
         assert await view(pact, "buy", "2") == "paid"
+
+
+async def test_recycled_workers_leave_only_the_shards_of_open_transactions(cluster: Site) -> None:
+    def shards() -> int:
+        return len(execute_in(cluster.journal, "SELECT id FROM shards"))
+
+    async with cluster.worker() as pact:
+        await view(pact, "open", "1")
+        own = shards()
+    async with cluster.other_coordinator():
+        pass
+
+    async with cluster.worker() as pact:
+        await until(lambda: shards() == own + 1, period_s=0.05)
+        cluster.books.pay("1")
+        await view(pact, "webhook", "1")
+        await until(lambda: cluster.books.orders() == {"1": "paid"})
+
+
+async def test_worker_compares_a_sample_when_the_journals_clock_begins_an_interval(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delays, every = {}, Jobs.every
+
+    def record(jobs: Jobs, interval_s: float, step, *arguments, **options) -> None:
+        delays[step.__name__] = interval_s, now_us() / 1e6 + options.get("delay_s", 0)
+        every(jobs, interval_s, step, *arguments, **options)
+
+    monkeypatch.setattr(Jobs, "every", record)
+    async with site.other_coordinator():
+        interval_s, first_at = delays["sample"]
+
+    assert abs(math.remainder(first_at, interval_s)) < 5
 
 
 async def test_blocked_event_loop_keeps_the_lease(cluster: Site) -> None:

@@ -81,6 +81,11 @@ class Sweeper:
     async def sweep(self) -> None:
         """Resume the transactions of new shards, and those that are due."""
         try:
+            # A web worker may be recycled before its first scan. Each start would then leave more
+            # shards behind, and each takeover would search all of them.
+            if self._settings.application and self._unrecovered:
+                deleted = await self._delete_empty_shards()
+                self._unrecovered = [each for each in self._unrecovered if each not in deleted]
             while self._unrecovered:
                 await self._resume_in_flight(self._unrecovered[0], self._wait_between_pages)
                 del self._unrecovered[0]
@@ -100,15 +105,19 @@ class Sweeper:
         """
         await self.recovered.wait()
         began_at = self._clock.now()
-        if cluster := self._journal.cluster:
-            for shard in await cluster.delete_empty_shards():
-                self._shards.remove(shard)
+        await self._delete_empty_shards()
         for shard in list(self._shards):
             await self._resume_in_flight(shard, self._flush)
         await self._resume_due(0, self._flush)
         pause_s = (self._clock.now() - began_at) / SECOND / _RECOVERY_SCAN_SHARE
         interval_s = self._settings.recovery_scan_interval_ms / 1000
         await asyncio.sleep(min(pause_s, _RECOVERY_SCAN_PAUSE_S_MAX) - interval_s)
+
+    async def _delete_empty_shards(self) -> set[int]:
+        cluster = self._journal.cluster
+        deleted = set(await cluster.delete_empty_shards() if cluster else ())
+        self._shards = [each for each in self._shards if each not in deleted]
+        return deleted
 
     async def _search_timers(self) -> None:
         now, pause = self._clock.now(), self._wait_between_pages
