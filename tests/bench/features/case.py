@@ -20,7 +20,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import POLICY, 
 from tests.bench import events
 from tests.bench.baselines import RELEASE_0_8
 from tests.bench.budgets import record_rounds
-from tests.bench.features import names, operations, transactions
+from tests.bench.features import embedded, names, operations, transactions
 from tests.bench.features.initiators import Initiator, initiator
 from tests.bench.features.site import Site
 from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
@@ -59,6 +59,24 @@ FEATURES = (
     Feature("topic", "delivery", 10, transactions.topic, ["readers"], unit="subscribers"),
     Feature("delayed messages", "message", 200, transactions.delayed_messages),
     Feature("payment step", "unpaid order", 50, transactions.payments, ["shop", "payments"]),
+    Feature("refund", "refund", 50, transactions.refunds, ["shop", "payments"]),
+    Feature("rate limit", "queued call", 100, transactions.rate_limit, ["payments"]),
+    Feature(
+        "check after a restart, changed rows",
+        "fence row",
+        100,
+        transactions.check_of_changed_rows,
+        ["payments"],
+        interfaces=["Python SDK"],
+    ),
+    Feature(
+        "check after a restart, old rows",
+        "1,000 fence rows",
+        20,
+        transactions.check_of_old_rows,
+        interfaces=["Python SDK"],
+        unit="thousand rows",
+    ),
     Feature(names.TENANTS, "saga", 20, transactions.tenants, ["tenants"], unit="tenants"),
     Feature(
         names.BULK,
@@ -124,6 +142,12 @@ MAINTENANCE = (
     _command("journal verify", reads_all=True),
     Operation("`journal prune`", "command line", _THOUSAND, operations.prune),
 )
+# While calls wait for a rate limit. The item does not grow with the queue.
+QUEUE_READS = (
+    _command("participant list"),
+    _console("list of participants", "/participants"),
+    Operation("metrics", "HTTP API", "page", lambda site, _: operations.metrics(site, 1)),
+)
 
 
 def features(plan: Plan) -> Iterator[Step]:
@@ -133,6 +157,11 @@ def features(plan: Plan) -> Iterator[Step]:
     # A single round cannot compare two rates.
     if plan.rounds > 1:
         yield Step("bulk retry of 0.8.0", 40 * plan.rounds, partial(_bulk_rate, plan))
+    yield Step("queue of a rate limit", 20 + 8 * plan.rounds, partial(_queue, plan))
+    for framework, workers in embedded.SETUPS:
+        name = f"embedded coordinator, {workers} worker{'s' * (workers > 1)}"
+        run = partial(_embedded, plan, name, framework, workers)
+        yield Step(f"{name}, {framework}", 10 + 10 * plan.rounds, run)
     yield Step(names.CORE, 1, partial(_core, plan))
     yield Step("events", 15 * plan.rounds, partial(_events, plan))
     seconds = 20 + plan.journal_rows / 300
@@ -212,6 +241,40 @@ def _bulk_rate(plan: Plan, processes: Processes, results: BenchmarkResults) -> s
     return f"{median(gains):.2f} times its rate"
 
 
+def _queue(plan: Plan, processes: Processes, results: BenchmarkResults) -> str:
+    async def fill(site: Site, size: int) -> None:
+        site.start_service("payments")
+        site.set_rate("payments", 0)
+        async with initiator(site, "Python SDK") as client:
+            await transactions.queue_calls(client, size)
+
+    with contextlib.ExitStack() as stack:
+        size, sites = 500, [Site(processes, stack) for _ in range(2)]
+        for site, calls in zip(sites, (size, FACTOR * size), strict=True):
+            asyncio.run(fill(site, calls))
+        summaries = []
+        for read in QUEUE_READS:
+            turns = _read_turns(read, [(site, 0) for site in sites], plan.rounds)
+            row = (f"{read.name}, during a pause", read.interface, read.item, "queued calls", size)
+            summaries.append(_record(results, row, turns))
+    return ", ".join(summaries)
+
+
+def _embedded(
+    plan: Plan,
+    name: str,
+    framework: str,
+    workers: int,
+    processes: Processes,
+    results: BenchmarkResults,
+) -> str:
+    size = 30
+    with contextlib.ExitStack() as stack:
+        shop = embedded.Shop(processes, stack, framework, workers)
+        turns = in_turns((size, FACTOR * size), shop.turn, plan.rounds)
+    return _record(results, (name, framework, "order", "", size), turns)
+
+
 def _core(plan: Plan, _: Processes, results: BenchmarkResults) -> str:
     usual = BRANCHES_MAX // FACTOR
     turns = in_turns((usual, FACTOR * usual), _cancel_in_core, 3 * plan.rounds)
@@ -249,6 +312,18 @@ def _events(plan: Plan, processes: Processes, results: BenchmarkResults) -> str:
     return _record(results, ("backlog of events", "SQL and relay", "event", "", size), turns)
 
 
+def _read_turns(
+    operation: Operation, cells: Sequence[tuple[Site, int]], rounds: int
+) -> list[list[Cost]]:
+    def turn(cell: tuple[Site, int]) -> Cost:
+        site, size = cell
+        operation.run(site, size / 1000)
+        return site.costs[-1]
+
+    # The first turn of a read opens connections and compiles templates.
+    return [each[-rounds:] for each in in_turns(cells, turn, rounds + 1)]
+
+
 def _journal(plan: Plan, server: str, processes: Processes, results: BenchmarkResults) -> str:
     is_usual = server == "postgresql"
     reads = [(each, plan.rounds) for each in (OPERATIONS if is_usual else SEARCHES)]
@@ -258,14 +333,7 @@ def _journal(plan: Plan, server: str, processes: Processes, results: BenchmarkRe
         for site, size in cells:
             asyncio.run(operations.fill_journal(site, size))
         for operation, rounds in reads + [(each, 0) for each in MAINTENANCE if is_usual]:
-
-            def turn(cell: tuple[Site, int], operation: Operation = operation) -> Cost:
-                site, size = cell
-                operation.run(site, size / 1000)
-                return site.costs[-1]
-
-            # The first turn of a read opens connections and compiles templates.
-            turns = [each[-rounds:] for each in in_turns(cells, turn, rounds + 1)]
+            turns = _read_turns(operation, cells, rounds)
             name = operation.name if is_usual else f"{operation.name}, on MySQL"
             row = (name, operation.interface, operation.item, "transactions", plan.journal_rows)
             _record(results, row, turns)

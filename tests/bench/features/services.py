@@ -49,7 +49,7 @@ def shop(url: str, _: int) -> Iterator[Participant]:
 
 
 def payments(url: str, _: int) -> Iterator[Participant]:
-    """A payment is pending with its page, and paid when it runs again."""
+    """A payment is pending with its page, and paid when it runs again. `notify` has a limit."""
     participant = Participant("payments", fence=fence.ExternalFence(fence_at(url)), workers=64)
 
     @participant.saga("pay", request=dict)
@@ -60,6 +60,10 @@ def payments(url: str, _: int) -> Iterator[Participant]:
         def cancel(self, call, effect):
             pass
 
+    participant.message("pay_out", request=dict)(lambda call, effect: None)
+    # The rate is above the capacity, so that a load measures the limit's cost and not its pauses.
+    limit = trypact.RateLimit("provider", per_second=5000)
+    participant.message("notify", request=dict, rate_limit=limit)(lambda call, effect: None)
     yield participant
 
 

@@ -2,20 +2,24 @@
 
 import contextlib
 import resource
+import signal
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from trypact.v1 import admin_pb2
+from trypact_coordinator.admin_client import AdminClient
 from trypact_coordinator.journal.search_index import BLOCK_TRANSACTIONS
 
 from tests.bench.features import services
 from tests.bench.host_info import cpu_ms
 from tests.bench.processes import Processes
 from tests.bench.results import Cost
-from tests.bench.transfer.system import Deployment
+from tests.bench.transfer.system import READY, Deployment
 from tests.support.repository import ROOT
-from tests.support.servers.process import free_address
-from tests.support.waiting import SECONDS_MAX, until
+from tests.support.routines import Session
+from tests.support.servers.process import ServerProcess, free_address
+from tests.support.waiting import SECONDS_MAX, until, wait_until
 
 _POLL_SECONDS = 0.05
 _WAL = "SELECT pg_wal_lsn_diff(pg_current_wal_insert_lsn(), '0/0')"
@@ -44,15 +48,45 @@ class Site(Deployment):
         # How long the last request for the metrics has taken.
         self.metrics_seconds = 0.0
         self._server = processes.server(journal)
-        self._pids = [self._coordinator.pid]
+        self._services: list[ServerProcess] = []
+        self._service_url = ""
 
     def start_service(self, name: str, size: int = 0) -> None:
         """Start a function of `services` on a new database, and wait for its registration."""
-        url = self._stack.enter_context(self._processes.journal("postgresql"))
+        self._service_url = url = self._stack.enter_context(self._processes.journal("postgresql"))
         command = [*self._python(services.__name__), name, url, self._address, str(size)]
         process = self._start(*command, **{services.BROKEN: str(self.broken)})
         process.wait_for(services.READY)
-        self._pids.append(process.pid)
+        self._services.append(process)
+
+    def in_fence(self, sql: str) -> None:
+        """Execute a statement in the database of the last service."""
+        with contextlib.closing(Session(self._service_url, autocommit=True)) as session:
+            session.execute(sql)
+
+    def set_rate(self, participant: str, per_second: float | None) -> None:
+        """Pause a participant with 0, and resume it with None."""
+        request = admin_pb2.SetRateLimitRequest(participant=participant, per_second=per_second)
+        with contextlib.closing(AdminClient(self.address, "benchmark", 60_000, None)) as client:
+            client.call(request, ())
+
+    def check_after_restart(self, items: float) -> None:
+        """Measure the check of the fences. Their services stand still until the start is over."""
+        query = "SELECT content FROM objects WHERE kind = 'unread'"
+        self.stop_coordinator()
+        for service in self._services:
+            service.signal(signal.SIGSTOP)
+        serve = ("serve", "--listen", self.address, "--journal", self.journal_url)
+        self._coordinator = self._start(*self._python("trypact_coordinator.cli"), *serve)
+        self._coordinator.wait_for(READY)
+        assert b"since" in self._journal.execute(query)[0][0]
+        with self.measured(items):
+            for service in self._services:
+                service.signal(signal.SIGCONT)
+            wait_until(
+                lambda: b"since" not in self._journal.execute(query)[0][0], period_s=_POLL_SECONDS
+            )
+        assert "lost history" not in self._coordinator.output
 
     def command(self, *arguments: str) -> str:
         """Run `trypact`, and return its output."""
@@ -107,14 +141,18 @@ class Site(Deployment):
         self.costs.append(Cost(used_ms / items, items / seconds, written / items))
 
     def _others_ms(self) -> float:
-        server = self._server.pid
-        # The server's sessions that have ended are in its fields `cutime` and `cstime`.
-        fields = Path(f"/proc/{server}/stat").read_text().rpartition(")")[2].split()
-        ended_ms = 10 * (int(fields[13]) + int(fields[14]))
-        return sum(map(cpu_ms, self._pids)) + cpu_ms(server, with_children=True) + ended_ms
+        own = (self._coordinator, *self._services)
+        return sum(cpu_ms(each.pid) for each in own) + server_ms(self._server.pid)
 
     def _written_bytes(self) -> int:
         return int(self._journal.execute(_WAL)[0][0]) if self._journal.is_postgresql else 0
+
+
+def server_ms(pid: int) -> float:
+    """Return the CPU of a server with its sessions or workers."""
+    # The children that have ended are in its fields `cutime` and `cstime`.
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return cpu_ms(pid, with_children=True) + 10 * (int(fields[13]) + int(fields[14]))
 
 
 def _own_ms() -> float:

@@ -14,6 +14,13 @@ _BRANCHES_IN_TURN = 250
 _CLIENTS = 64
 # Each run draws other inputs, so that nothing can be tuned to them.
 _draw = random.Random()
+_OLD_ROWS = """
+INSERT INTO trypact_fence
+SELECT md5(n::text), 'b0', 'shop.take', 'tcc', 'CONFIRMED', '', '', at, at, 0
+FROM generate_series((SELECT count(*) FROM trypact_fence), {count}) AS n,
+    CAST(extract(epoch FROM now() - interval '1 hour') * 1e6 AS bigint) AS at
+ON CONFLICT DO NOTHING
+"""
 _WORDS = ("tea", "Äpfel", "茶壺", 'a "large" pot', "cup\n", "🎁")
 
 
@@ -118,6 +125,48 @@ async def payments(site: Site, client: Initiator, size: int) -> None:
         await _concurrently((place() for _ in range(size)), _CLIENTS)
         await _concurrently((client.wake(xid, "pay") for xid in xids), _CLIENTS)
         await site.until_closed()
+
+
+async def refunds(site: Site, client: Initiator, size: int) -> None:
+    """As in the guide, a pivot claims the amount, and messages pay it out and review it later."""
+
+    def refund() -> list[Branch]:
+        claim = {"id": "claim", "kind": "saga", "action": "shop.step", "pivot": True}
+        pay_out = {"id": "pay_out", "kind": "message", "action": "payments.pay_out"}
+        review = pay_out | {"id": "review", "after": ["pay_out"], "delay_ms": 1000}
+        return [each | {"payload": _order()} for each in (claim, pay_out, review)]
+
+    await _each(site, size, (client.execute(refund()) for _ in range(size)), _CLIENTS)
+
+
+async def queue_calls(client: Initiator, size: int) -> None:
+    """Send messages to the action with a rate limit."""
+    sent = _branches(size, "message", "payments.notify", _order)
+    await _concurrently((client.execute([each]) for each in sent), _CLIENTS)
+
+
+async def rate_limit(site: Site, client: Initiator, size: int) -> None:
+    """All calls wait in the limit's queue at the same time, and then leave it."""
+    site.set_rate("payments", 0)
+    with site.measured(size):
+        await queue_calls(client, size)
+        site.set_rate("payments", None)
+        await site.until_closed()
+
+
+async def check_of_changed_rows(site: Site, client: Initiator, size: int) -> None:
+    """Each fence row has changed after the newest transaction began, so each is compared."""
+    await rate_limit(site, client, size)
+    site.check_after_restart(size)
+
+
+async def check_of_old_rows(site: Site, client: Initiator, size: int) -> None:
+    """The fence has so many thousand rows of earlier transactions."""
+    site.in_fence(_OLD_ROWS.format(count=1000 * size))
+    site.in_fence("VACUUM ANALYZE trypact_fence")
+    await client.execute(_branches(1, "tcc", "shop.take", _order))
+    await site.until_closed()
+    site.check_after_restart(size)
 
 
 async def tenants(site: Site, client: Initiator, size: int) -> None:
