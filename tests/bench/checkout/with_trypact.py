@@ -74,7 +74,9 @@ def run_orders(
     fence = (SqlAlchemyFence if view == "def" else AsyncSqlAlchemyFence)(engine_of(url, view))
     orders = Participant(f"orders_{view}", fence=fence)
     participants = [orders, *map(participant_of, ("stock", "wallet"), urls, strict=False)]
-    Trypact(app, participants=participants, coordinator=coordinator, journal=journal)
+    # This module also runs with 0.9.0, which lacks the argument.
+    embedded: dict[str, Any] = {"journal": journal} if journal else {}
+    Trypact(app, participants=participants, coordinator=coordinator, **embedded)
     # The application's own clients cannot choose among three fences for `store`.
     sync_client = SyncClient(coordinator, participant=orders)
     client = Client(coordinator, participant=orders)
