@@ -5,8 +5,9 @@
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
 
@@ -41,3 +42,31 @@ class LoopCalls:
             for each in pending:
                 each.cancel()
             await ended
+
+
+@asynccontextmanager
+async def entered_on(
+    loop: asyncio.AbstractEventLoop, manager: AbstractAsyncContextManager[object]
+) -> AsyncIterator[None]:
+    """Enter and leave a context manager in a task of another loop, which must outlast the block.
+
+    Raises the errors of the manager, which does not see those of the block.
+    """
+    entered: Future[None] = Future()
+    leaving: Future[None] = Future()
+
+    async def hold() -> None:
+        async with manager:
+            entered.set_result(None)
+            await asyncio.wrap_future(leaving)
+
+    held = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(hold(), loop))
+    try:
+        await asyncio.wait(
+            (asyncio.wrap_future(entered), held), return_when=asyncio.FIRST_COMPLETED
+        )
+        if entered.done():
+            yield
+    finally:
+        leaving.set_result(None)
+        await asyncio.shield(held)

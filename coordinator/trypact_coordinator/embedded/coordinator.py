@@ -80,6 +80,12 @@ class EmbeddedCoordinator:
         self._started: Future[None] = Future()
         self._stopping: Future[None] = Future()
         self._stopped: Future[None] = Future()
+        self._loop: Future[asyncio.AbstractEventLoop] = Future()
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop of its thread, which runs during the whole block of `running`."""
+        return self._loop.result()
 
     @property
     def own_address(self) -> str:
@@ -111,16 +117,28 @@ class EmbeddedCoordinator:
         The block also begins if the journal is locked or unavailable, because gunicorn stops all
         workers when one of them fails to start. Raises CoordinatorError for any other problem.
         """
+        closing: Future[None] = Future()
+        closed: Future[None] = Future()
+
+        async def serve_and_stay(settings: Settings) -> None:
+            self._loop.set_result(asyncio.get_running_loop())
+            try:
+                await self._serve(settings)
+            finally:
+                self._stopped.set_result(None)
+                # After `give_up`, participants may still be served on this loop.
+                if self._started.done():
+                    await asyncio.wrap_future(closing)
 
         def run(settings: Settings) -> None:
             try:
-                bootstrap.run(self._serve(settings))
+                bootstrap.run(serve_and_stay(settings))
             except BaseException as error:
                 if self._started.done():
                     raise
                 self._started.set_exception(error)
             finally:
-                self._stopped.set_result(None)
+                closed.set_result(None)
 
         with through_logging():
             settings = embedded_settings(self._journal, self._application)
@@ -132,17 +150,19 @@ class EmbeddedCoordinator:
                     await asyncio.shield(asyncio.wrap_future(self._started))
                     yield
                 finally:
-                    await self._stop()
+                    self._request_stop()
+                    closing.set_result(None)
+                    await asyncio.shield(asyncio.wrap_future(closed))
 
     async def give_up(self, problem: str) -> None:
         """Stop before the end of `running`, and fail each further request with a problem."""
-        await self._stop()
+        self._request_stop()
+        await asyncio.shield(asyncio.wrap_future(self._stopped))
         self.problem = problem
 
-    async def _stop(self) -> None:
+    def _request_stop(self) -> None:
         if not self._stopping.done():
             self._stopping.set_result(None)
-        await asyncio.shield(asyncio.wrap_future(self._stopped))
 
     def _held(self, settings: Settings) -> Held:
         """Include the participants' ports, where the calls of other workers would hang."""

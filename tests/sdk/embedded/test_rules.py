@@ -11,6 +11,7 @@ import shutil
 import signal
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -251,6 +252,16 @@ async def test_blocked_event_loop_keeps_the_lease(cluster: Site) -> None:
 
         assert execute_in(cluster.journal, heartbeats) != before
         assert (await view(pact, "buy", "1"), cluster.own_address) == ("paid", address)
+
+
+async def test_order_with_blocking_handlers_settles_while_the_event_loop_is_blocked(
+    site: Site,
+) -> None:
+    async with site.worker() as pact:
+        with ThreadPoolExecutor(1) as views:
+            assert (
+                views.submit(shop.serve, pact.sync_client, "buy", "1").result(SECONDS_MAX) == "paid"
+            )
 
 
 async def test_worker_with_a_locked_journal_uses_its_holder_and_then_replaces_it(

@@ -1,7 +1,7 @@
 """CallStream between an embedded coordinator and a participant of its process, without a socket.
 
-Both sides run their usual code for a stream, on their own threads. So timeouts, late answers and
-the end of a stream work as they do over gRPC. No call key is needed within a process.
+Both sides run their usual code for a stream, on one event loop or on two. So timeouts, late answers
+and the end of a stream work as they do over gRPC. No call key is needed within a process.
 """
 
 import asyncio
