@@ -12,17 +12,17 @@ REASONS = {
         "take about half of the order service's time, and the rest is spread over many small "
         "steps. With an async view, that service needs 3.8 ms, and 1.7 with unprotected calls. "
         "In one process, all threads share the interpreter's lock, so the CPU of that process "
-        "limits the rate: 38 % is the view with `store`, 26 % the wallet, 17 % the coordinator, "
-        "12 % the application's event loop, and 7 % the stock."
+        "limits the rate: 40 % is the view with `store`, 26 % the wallet's handlers, 21 % the "
+        "coordinator with the participants' queues, 7 % the web server, and 6 % the stock."
     ),
     r"(checkout|one process), 1 client: rate": (
         "A lone order shares no commit and no message. It waits in turn for three flushed records "
         "of the journal, the Tries, its own commit and the Confirms, whereas the other systems "
         "have no coordinator and no Confirm. In separate processes, its Python threads sleep about "
         "115 times, and 60 of these sleeps are in the threads of gRPC. In one process, they sleep "
-        "about 60 times, and make 5,600 function calls. The "
-        "coordinator takes 27 % of that process's CPU, the view with `store` 24 %, the wallet "
-        "18 %, the application's event loop 17 %, and the stock 12 %."
+        "about 55 times, and make 5,600 function calls. The coordinator with the participants' "
+        "queues takes 38 % of that process's CPU, the view with `store` 24 %, the wallet's "
+        "handlers 18 %, the stock 12 %, and the web server 7 %."
     ),
     r".*, (hot row, 64 clients|saga, 1 client): rate / 0\.8\.0": (
         "Each part of the fence's cost serves a guarantee. With the SQL routines and without the "
