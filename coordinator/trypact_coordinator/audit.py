@@ -109,6 +109,9 @@ class AuditQuery(msgspec.Struct, frozen=True, gc=False):
     # Microseconds since 1970. `until` is exclusive.
     since: int = 0
     until: int = (1 << 63) - 1
+    # Parts of the actor and of the target, in any letter case.
+    actor_part: str = ""
+    target_part: str = ""
 
 
 # Writing and verifying parse the same few hashes several times.

@@ -33,13 +33,16 @@ class Browser:
         assert response.status_code == status, response.text
         return text_of(response.text)
 
-    async def submit(self, address: str, **fields: str) -> httpx.Response:
-        """Send the form of a page, with its hidden fields."""
+    async def fill(self, address: str, **fields: str) -> dict[str, str]:
+        """Return the form of a page with its hidden fields, without sending it."""
         page = (await self.client.get(address)).text
         page = page[page.index("<main") :] if "<main" in page else ""
         hidden = re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)">', page)
-        form = {name: unescape(value) for name, value in hidden} | fields
-        return await self.client.post(address, data=form)
+        return {name: unescape(value) for name, value in hidden} | fields
+
+    async def submit(self, address: str, **fields: str) -> httpx.Response:
+        """Send the form of a page, with its hidden fields."""
+        return await self.client.post(address, data=await self.fill(address, **fields))
 
 
 def form_token_of(html: str) -> str:

@@ -20,7 +20,7 @@ from trypact.v1 import (
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.journal.wall_clock import wall_clock_us
-from trypact_coordinator.ports import AppendResult, Write
+from trypact_coordinator.ports import AppendResult, Journal, Write
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -169,9 +169,10 @@ async def run_harness(
     registers: bool = True,
     admin_socket: str = "off",
     name: str = "test",
+    journal: Journal | None = None,
 ) -> AsyncIterator[Harness]:
     coordinator = Coordinator(
-        journal=MemoryJournal(store),
+        journal=journal or MemoryJournal(store),
         transport=TransportByScheme(wall_clock_us),
         term_id=uuid7(),
         clock=JournalClock(),

@@ -1,11 +1,11 @@
 """An order of the scripted participant that waits for its payment."""
 
-from trypact.v1 import initiator_pb2
+from trypact.v1 import admin_pb2, initiator_pb2
 from trypact.v1.transaction_pb2 import Answer
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 
 from tests.support.harness import SAGA, Harness, branch
-from tests.support.scripted_participant import pends, says
+from tests.support.scripted_participant import ok, pends, says
 
 PAGE = b'{"url": "https://pay.example/17", "password": "hunter2"}'
 HOUR_US = 3_600_000_000
@@ -23,3 +23,10 @@ async def place_unpaid_order(harness: Harness, xid: str = "x") -> None:
         timeout_ms=30 * 60_000,
         wait_until=initiator_pb2.WAIT_UNTIL_PENDING,
     )
+
+
+async def pay(harness: Harness, xid: str = "x") -> None:
+    """Let the step `pay` succeed, and return when the order is settled."""
+    harness.participant.on("pay", "Try", ok())
+    await harness.admin.WakeTransaction(admin_pb2.WakeTransactionRequest(xid=xid, reason="paid"))
+    await harness.coordinator._driver.wait(xid, lambda tx: tx.settled)

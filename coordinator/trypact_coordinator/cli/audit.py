@@ -39,6 +39,9 @@ def audit() -> None:
 )
 @click.option("--xid", default="", metavar="XID", help="Only rows of this transaction.")
 @click.option(
+    "--partial", is_flag=True, help="Match any part of the name and the xid, in any letter case."
+)
+@click.option(
     "--day", type=click.DateTime(["%Y-%m-%d"]), metavar="DATE", help="Only rows of this day (UTC)."
 )
 @click.option(
@@ -47,11 +50,14 @@ def audit() -> None:
 @output_option
 @remote_options
 def list_(
-    output: Format, server: str, timeout: int, limit: int, day: datetime | None, **fields: str
+    output: Format, server: str, timeout: int, limit: int, day: datetime | None, **fields: Any
 ) -> None:
     """List the rows that match all given conditions, newest first."""
     request = access_pb2.ListAuditRequest(
-        actor=fields["actor"], command=audit_command(fields["command"]), target=fields["xid"]
+        actor=fields["actor"],
+        command=audit_command(fields["command"]),
+        target=fields["xid"],
+        is_partial=fields["partial"],
     )
     if day is not None:
         start = day.replace(tzinfo=UTC)

@@ -33,6 +33,7 @@ from trypact_coordinator.console.rendering import FOLDER, THEMES, Renderer
 from trypact_coordinator.console.sessions import Sessions
 from trypact_coordinator.console.site import Site
 from trypact_coordinator.console.sub_path import SubPath
+from trypact_coordinator.console.submissions import Submissions
 
 _YEAR_S = 365 * 86_400
 # gRPC status -> HTTP status and title, for errors of the request and not of the coordinator.
@@ -56,7 +57,8 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
     root = urlsplit(public_url).path.rstrip("/")
     form_token = FormToken(public_url)
     sessions = Sessions(api, public_url)
-    site = Site(api, Renderer(form_token, user, root), form_token, sessions, BulkJobs(), user)
+    renderer = Renderer(form_token, user, root)
+    site = Site(api, renderer, form_token, sessions, BulkJobs(), Submissions(), user)
 
     route = partial(_route, site)
 
@@ -77,13 +79,14 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
             route("/transaction", transaction),
             route("/transaction", transaction, "POST"),
             route("/command/{name}", show_command, scope="operator"),
-            route("/command/{name}", run_command, "POST", scope="operator"),
+            # The coordinator checks the scope of a command, so that its audit log has a denial.
+            route("/command/{name}", run_command, "POST"),
             route("/bulk", preview_bulk, scope="operator"),
             route("/bulk/job", show_bulk, scope="operator"),
             route("/bulk/job", control_bulk, "POST", scope="operator"),
             route("/participants", participants),
             route("/participants/{command}", show_pause, scope="operator"),
-            route("/participants/{command}", run_pause, "POST", scope="operator"),
+            route("/participants/{command}", run_pause, "POST"),
             route("/coordinators", coordinators),
             route("/audit", audit, scope="admin"),
             route("/audit.csv", download_audit, scope="admin"),
@@ -109,6 +112,7 @@ def _route(site: Site, path: str, page: Page, method: str = "GET", scope: str = 
         api = session.api.for_live_update() if is_live_update else session.api
         try:
             if scope:
+                session = request.state.session = await site.sessions.refreshed(request, api)
                 await session.require(scope)
             return await page(replace(site, api=api), request)
         except AdminApiError as error:

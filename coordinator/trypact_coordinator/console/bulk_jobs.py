@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from trypact_coordinator.console.bulk import Run
@@ -19,8 +20,8 @@ class Job:
     owner: str
     # The filter of the transactions; "" for selected rows.
     filter: str
-    # The filter of the list in which they were found, which may name branches.
-    search: str
+    # The parameters of its preview that select the transactions, apart from their errors.
+    selection: Sequence[tuple[str, str]]
     run: Run
     task: asyncio.Task[None] | None = None
 
@@ -36,12 +37,12 @@ class BulkJobs:
     def __init__(self) -> None:
         self._jobs: dict[str, Job] = {}
 
-    def add(self, owner: str, filter_: str, search: str, run: Run) -> Job:
+    def add(self, owner: str, filter_: str, selection: Sequence[tuple[str, str]], run: Run) -> Job:
         """Keep a preview."""
         idle = [job for job in self.of(owner) if not job.is_running]
         if len(idle) >= _JOBS_OF_USER_MAX:
             del self._jobs[idle[0].id]
-        job = Job(secrets.token_urlsafe(12), owner, filter_, search, run)
+        job = Job(secrets.token_urlsafe(12), owner, filter_, selection, run)
         self._jobs[job.id] = job
         return job
 

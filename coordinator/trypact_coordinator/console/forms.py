@@ -7,6 +7,9 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from trypact._protocol.limits import REASON_BYTES_MAX
 
+from trypact_coordinator.admin_client import AdminApiError
+
+NOTHING_CHANGED = "Nothing was changed."
 STALE_FORM = (
     "Nothing was changed, because the form is from before the latest sign-in or restart of the "
     "console. Check it, and send it again."
@@ -32,6 +35,13 @@ def reason_error(reason: str, shown_in: str = "timeline") -> str:
     if size > REASON_BYTES_MAX:
         return f"Shorten the reason from {size} to {REASON_BYTES_MAX} bytes."
     return "" if reason else f"Enter a reason. The {shown_in} shows it."
+
+
+def rejection(error: AdminApiError) -> str:
+    """Return the message for a command that has failed. Raises an error of access again."""
+    if error.status in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
+        raise error
+    return f"The command may have been applied. {error}" if error.is_transient else str(error)
 
 
 def own_address(address: str) -> str:

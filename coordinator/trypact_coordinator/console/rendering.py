@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+import secrets
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -82,6 +83,7 @@ def _compiled_templates(user: str, root: str) -> jinja2.Environment:
     )
     templates.globals.update(ago=times.ago, root=root, remaining_text=remaining_text)
     templates.globals.update(label_search=label_search, reason_bytes_max=REASON_BYTES_MAX)
+    templates.globals.update(nonce=secrets.token_urlsafe)
     templates.globals.update(how_words_match=HOW_WORDS_MATCH, retention=RETENTION)
     for name in templates.list_templates():
         # The first request would take 85 ms longer otherwise.

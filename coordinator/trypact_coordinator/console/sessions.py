@@ -13,10 +13,10 @@ from urllib.parse import urlsplit
 
 from starlette.requests import Request
 from starlette.responses import Response
-from trypact.v1 import access_pb2, admin_pb2
+from trypact.v1 import access_pb2
 
 from trypact_coordinator.admin_client import AdminApiError
-from trypact_coordinator.console.admin_api import AdminApi
+from trypact_coordinator.console.admin_api import AdminApi, or_error
 from trypact_coordinator.console.guard import SESSION_COOKIE, is_from_proxy
 
 LIFETIME_S = 12 * 3_600
@@ -63,10 +63,6 @@ class Session:
             why = f"the token of {self.name!r} lacks the scope {scope}"
             raise AdminApiError("PERMISSION_DENIED", why)
 
-    async def require_valid_token(self) -> None:
-        """Raise AdminApiError if the token was revoked; for pages that make no other call."""
-        await self.api.call(admin_pb2.GetActivityRequest())
-
 
 class Sessions:
     """The sessions of one console, in memory.
@@ -88,6 +84,24 @@ class Sessions:
         if session is None or now >= min(session.ends_at, session.idle_ends_at):
             return self._not_signed_in
         self._sessions[session_id] = replace(session, idle_ends_at=now + IDLE_S)
+        return session
+
+    async def refreshed(self, request: Request, api: AdminApi) -> Session:
+        """Return the session of a browser with the scopes that its token has now.
+
+        It keeps its scopes during an outage, so that a bulk command can be stopped. Raises
+        AdminApiError if the token was revoked.
+        """
+        session: Session = request.state.session
+        if not session.name:
+            return session
+        current = await or_error(api.read(access_pb2.SignInRequest(is_refresh=True)))
+        if isinstance(current, AdminApiError):
+            return session
+        session = replace(session, scopes=tuple(current.scopes))
+        session_id = request.cookies[SESSION_COOKIE]
+        if stored := self._sessions.get(session_id):
+            self._sessions[session_id] = replace(stored, scopes=session.scopes)
         return session
 
     async def start(self, token: str, request: Request, response: Response) -> None:

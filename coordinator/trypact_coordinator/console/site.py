@@ -7,6 +7,7 @@ from trypact_coordinator.console.bulk_jobs import BulkJobs
 from trypact_coordinator.console.guard import FormToken
 from trypact_coordinator.console.rendering import Renderer
 from trypact_coordinator.console.sessions import Sessions
+from trypact_coordinator.console.submissions import Submissions
 
 
 @dataclass(frozen=True)
@@ -18,5 +19,6 @@ class Site:
     form_token: FormToken
     sessions: Sessions
     bulk_jobs: BulkJobs
+    submissions: Submissions
     # The name in the timeline for commands from this console.
     user: str

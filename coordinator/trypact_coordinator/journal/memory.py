@@ -426,6 +426,8 @@ class MemoryAudit:
             and query.actor in ("", row.entry.actor)
             and query.command in ("", row.entry.command)
             and query.target in ("", row.entry.target)
+            and query.actor_part.lower() in row.entry.actor.lower()
+            and query.target_part.lower() in row.entry.target.lower()
         ]
         found.sort(key=_age, reverse=True)
         return found[:limit]

@@ -1,5 +1,6 @@
 """The audit log in a database: the AuditStorage, and functions for writing its rows."""
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -61,7 +62,14 @@ class SqlAudit:
 
 def _search(query: AuditQuery, before: tuple[int, int, int], limit: int) -> dict[str, Any]:
     at, chain, number = before
-    return {**asdict(query), "before_at": at, "chain": chain, "number": number, "limit": limit}
+    page = {"before_at": at, "chain": chain, "number": number, "limit": limit}
+    parts = {"actor_part": _like(query.actor_part), "target_part": _like(query.target_part)}
+    return asdict(query) | parts | page
+
+
+def _like(part: str) -> str:
+    """Return the pattern for the texts that contain a part; "" without a part."""
+    return part and f"%{re.sub('[!%_]', r'!\g<0>', part)}%"
 
 
 def audit_row(columns: Sequence[Any]) -> AuditRow:

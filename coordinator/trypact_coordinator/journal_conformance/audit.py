@@ -5,7 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from trypact_coordinator.audit import AuditEntry, AuditQuery
-from trypact_coordinator.core.events import PauseCommand, ResumeCommand
+from trypact_coordinator.core.events import PauseCommand
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.journal_conformance.fixtures import Opener
 from trypact_coordinator.journal_conformance.sample_transactions import (
@@ -69,8 +69,8 @@ async def test_command_is_written_with_its_audit_entry(journal: Journal) -> None
 async def test_audit_has_no_entry_of_a_command_that_was_not_written(journal: Journal) -> None:
     first = created("x")
     await journal.append([write(first)])
-    resumed = after_events(first, ResumeCommand("bob", "done"))
-    await journal.append([write(resumed)])
+    unaudited = after_events(first, PauseCommand("bob", "an inspection"))
+    await journal.append([write(unaudited)])
     invalid = pause(created("y"))
     invalid = replace(invalid, transaction=replace(invalid.transaction, version=1, due_at=None))
 
@@ -90,6 +90,16 @@ async def test_changes_of_access_are_written_with_their_audit_entry(journal: Jou
     assert await targets(journal) == ["read", "removed", "rotated", "ada"]
     assert (await journal.objects.all(Token), await journal.objects.all(Instance)) != ([], [])
     assert await verified(journal) == 4
+
+
+async def test_audit_is_found_by_parts_in_any_letter_case(journal: Journal) -> None:
+    for at, actor, target in ((1, "Ada", "Order-17"), (2, "bob", "order_1!%\\"), (3, "adam", "x")):
+        await journal.audit.write(AuditEntry(at, actor, "pause", target))
+
+    assert await targets(journal, actor_part="aDA") == ["x", "Order-17"]
+    assert await targets(journal, actor_part="da", target_part="oRDER-1") == ["Order-17"]
+    for part in ("_", "%", "!", "\\"):
+        assert await targets(journal, target_part=part) == ["order_1!%\\"]
 
 
 async def test_audit_is_found_by_its_fields_and_time(journal: Journal) -> None:

@@ -5,11 +5,13 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
+from trypact._protocol.limits import ACTOR_BYTES_MAX, XID_BYTES_MAX
 from trypact.v1 import access_pb2, access_pb2_grpc
 
 from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow, parse_hashes
 from trypact_coordinator.core.errors import InvalidArgument
+from trypact_coordinator.core.validation import check_size
 from trypact_coordinator.message_fields import micros
 from trypact_coordinator.ports import Token
 from trypact_coordinator.runtime.coordinator import Coordinator
@@ -114,7 +116,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         self, request: access_pb2.SignInRequest, context: object
     ) -> access_pb2.SignInResponse:
         """Record a sign-in. Without a token, the call only shows whether one is required."""
-        if has_token(context):
+        if has_token(context) and not request.is_refresh:
             await self._audit.write_or_count(audit_entry(self._coordinator, context, "sign in"))
         token = current_caller().token
         if token is None:
@@ -132,6 +134,12 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             micros(request, "since"),
             micros(request, "until") or _END,
         )
+        if request.is_partial:
+            check_size("actor", request.actor, ACTOR_BYTES_MAX)
+            check_size("target", request.target, XID_BYTES_MAX)
+            query = replace(
+                query, actor="", target="", actor_part=request.actor, target_part=request.target
+            )
         limit = wire.page_size_of(request.page_size)
         # One row more than the page shows whether there is a next page.
         rows = await self._audit.find(query, _decode_cursor(request.page_token), limit + 1)

@@ -4,6 +4,7 @@ from typing import Any
 
 from trypact._protocol.limits import ACTOR_BYTES_MAX, REASON_BYTES_MAX, XID_BYTES_MAX
 from trypact._protocol.text import shorten
+from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.audit import SOCKET, AuditEntry
 from trypact_coordinator.runtime.coordinator import Coordinator
@@ -14,6 +15,32 @@ from trypact_coordinator.server.forwarding import forwarded_for
 UNAUTHENTICATED = "unauthenticated"
 _DETAIL_BYTES_MAX = 1024
 _PEER_BYTES_MAX = 128
+_COMMANDS_OF_TRANSACTIONS: dict[type, str] = {
+    admin_pb2.RetryTransactionRequest: "retry",
+    admin_pb2.WakeTransactionRequest: "wake",
+    admin_pb2.ExtendTransactionRequest: "extend",
+    admin_pb2.PauseTransactionRequest: "pause",
+    admin_pb2.ResumeTransactionRequest: "resume",
+    admin_pb2.SkipBranchRequest: "skip-branch",
+}
+
+
+def command_name(request: Any) -> str:
+    """Return the name of an operator's command on a transaction; "" for any other request."""
+    if isinstance(request, admin_pb2.DecideTransactionRequest):
+        return "confirm" if request.decision == transaction_pb2.DECISION_CONFIRM else "cancel"
+    return _COMMANDS_OF_TRANSACTIONS.get(type(request), "")
+
+
+def denied_command(method: str, request: Any) -> tuple[str, str]:
+    """Return the command and the target for the entry of a denied call."""
+    if name := command_name(request):
+        return name, request.xid
+    if isinstance(request, admin_pb2.ShowTransactionRequest) and request.include_payloads:
+        return "read payloads", request.xid
+    if isinstance(request, admin_pb2.SetRateLimitRequest):
+        return "limit", request.participant
+    return "call", method.removeprefix("/trypact.v1.")
 
 
 def audit_entry(

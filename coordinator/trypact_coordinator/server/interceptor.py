@@ -62,7 +62,7 @@ class CallSteps:
         serving: returns the context manager around an admitted call of a method; it raises to
             reject or to end the call.
         is_valid: whether a stream or a call in progress may continue.
-        on_failed: called with the method, the context and the error of each failed call.
+        on_failed: called with the method, the context, the error and the request of a failed call.
         forward: see `Forwarder.forward`.
     """
 
@@ -71,7 +71,7 @@ class CallSteps:
         admit: Callable[[str, Any, object], Awaitable[Caller]],
         serving: Callable[[str], AbstractAsyncContextManager[None]],
         is_valid: Callable[[Caller], bool],
-        on_failed: Callable[[str, Any, Exception], None],
+        on_failed: Callable[[str, Any, Exception, object], None],
         forward: Forward,
     ) -> None:
         self.admit = admit
@@ -91,11 +91,13 @@ class CallSteps:
             except HeldElsewhere as held:
                 return await self._forward(method, request, held, context)
 
-    def on_error(self, method: str, context: Any, error: Exception) -> status_pb2.Status:
+    def on_error(
+        self, method: str, context: Any, error: Exception, request: object = None
+    ) -> status_pb2.Status:
         """Return the status of a failed call, count a rejection, and audit a denial."""
         if isinstance(error, _AccessEnded):
             return _ACCESS_ENDED
-        self._on_failed(method, context, error)
+        self._on_failed(method, context, error, request)
         return status_of_exception(method, error)
 
 
@@ -201,7 +203,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
             except grpc.aio.AbortError:
                 raise
             except Exception as error:  # converted to a status
-                status = self._steps.on_error(method, context, error)
+                status = self._steps.on_error(method, context, error, request)
             # The error that `context.abort` raises and the context would reference each other, and
             # keep the request, up to 4 MiB, in memory until the next garbage collection.
             context.set_code(_CODES[status.code])

@@ -924,6 +924,8 @@ class TransactionDetail(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
     HANDLER_CAUSE_FIELD_NUMBER: _builtins.int
+    PAUSE_EFFECT_FIELD_NUMBER: _builtins.int
+    COMPLETED_PAYMENTS_FIELD_NUMBER: _builtins.int
     decision: _transaction_pb2.Decision.ValueType
     reason: _builtins.str
     refused_branch_id: _builtins.str
@@ -945,6 +947,12 @@ class TransactionDetail(_message.Message):
     """The `cause` that its Cancel handlers receive, such as "expired". Empty unless the decision is
     Cancel.
     """
+    pause_effect: _builtins.str
+    """What waits because the transaction or one of its participants is paused, in sentences. Empty
+    without a pause. No decision ends a pause.
+    """
+    completed_payments: _builtins.str
+    """The branches whose Try was pending and has then succeeded, such as a payment, in a sentence."""
     @_builtins.property
     def summary(self) -> Global___TransactionSummary: ...
     @_builtins.property
@@ -975,10 +983,12 @@ class TransactionDetail(_message.Message):
         failure: _transaction_pb2.Failure.ValueType = ...,
         lost: _builtins.bool = ...,
         handler_cause: _builtins.str = ...,
+        pause_effect: _builtins.str = ...,
+        completed_payments: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deadline_at", b"deadline_at", "decided_at", b"decided_at", "summary", b"summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "cancel_cause", b"cancel_cause", "cancelled_by", b"cancelled_by", "deadline_at", b"deadline_at", "decided_at", b"decided_at", "decision", b"decision", "epoch", b"epoch", "failed_branch_id", b"failed_branch_id", "failure", b"failure", "handler_cause", b"handler_cause", "interactive", b"interactive", "lost", b"lost", "reason", b"reason", "refused_branch_id", b"refused_branch_id", "summary", b"summary", "timeline", b"timeline", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "cancel_cause", b"cancel_cause", "cancelled_by", b"cancelled_by", "completed_payments", b"completed_payments", "deadline_at", b"deadline_at", "decided_at", b"decided_at", "decision", b"decision", "epoch", b"epoch", "failed_branch_id", b"failed_branch_id", "failure", b"failure", "handler_cause", b"handler_cause", "interactive", b"interactive", "lost", b"lost", "pause_effect", b"pause_effect", "reason", b"reason", "refused_branch_id", b"refused_branch_id", "summary", b"summary", "timeline", b"timeline", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1169,6 +1179,7 @@ class AllowedCommand(_message.Message):
     RETRIED_BRANCH_IDS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     CONFIRMED_BRANCH_IDS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_MAX_FIELD_NUMBER: _builtins.int
     kind: Global___CommandKind.ValueType
     branch_id: _builtins.str
     """The branch to skip; empty for other commands."""
@@ -1186,6 +1197,8 @@ class AllowedCommand(_message.Message):
     """For a skip: the action of the branch."""
     error: _builtins.str
     """For a skip: the call that fails, with its last error."""
+    timeout_ms_max: _builtins.int
+    """For an extension: the longest timeout that the reservations allow."""
     @_builtins.property
     def retried_branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For `RetryTransactionRequest.branch_ids`."""
@@ -1207,10 +1220,11 @@ class AllowedCommand(_message.Message):
         retried_branch_ids: _abc.Iterable[_builtins.str] | None = ...,
         error: _builtins.str = ...,
         confirmed_branch_ids: _abc.Iterable[_builtins.str] | None = ...,
+        timeout_ms_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "cause", b"cause", "confirmed_branch_ids", b"confirmed_branch_ids", "effect", b"effect", "error", b"error", "irreversible", b"irreversible", "is_selected", b"is_selected", "kind", b"kind", "retried_branch_ids", b"retried_branch_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "cause", b"cause", "confirmed_branch_ids", b"confirmed_branch_ids", "effect", b"effect", "error", b"error", "irreversible", b"irreversible", "is_selected", b"is_selected", "kind", b"kind", "retried_branch_ids", b"retried_branch_ids", "timeout_ms_max", b"timeout_ms_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1692,16 +1706,20 @@ class RetryTransactionResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    IS_UNCHANGED_FIELD_NUMBER: _builtins.int
+    is_unchanged: _builtins.bool
+    """No call was waiting for a retry."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
+        is_unchanged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1737,16 +1755,20 @@ class WakeTransactionResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    IS_UNCHANGED_FIELD_NUMBER: _builtins.int
+    is_unchanged: _builtins.bool
+    """No operation was pending."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
+        is_unchanged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1788,16 +1810,20 @@ class ExtendTransactionResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    IS_UNCHANGED_FIELD_NUMBER: _builtins.int
+    is_unchanged: _builtins.bool
+    """It had this timeout already."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
+        is_unchanged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1833,16 +1859,20 @@ class PauseTransactionResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    IS_UNCHANGED_FIELD_NUMBER: _builtins.int
+    is_unchanged: _builtins.bool
+    """It was paused already."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
+        is_unchanged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1878,16 +1908,20 @@ class ResumeTransactionResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    IS_UNCHANGED_FIELD_NUMBER: _builtins.int
+    is_unchanged: _builtins.bool
+    """It was neither paused nor frozen."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
+        is_unchanged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1943,16 +1977,20 @@ class DecideTransactionResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    IS_UNCHANGED_FIELD_NUMBER: _builtins.int
+    is_unchanged: _builtins.bool
+    """It had this decision already."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
+        is_unchanged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2001,16 +2039,20 @@ class SkipBranchResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    IS_UNCHANGED_FIELD_NUMBER: _builtins.int
+    is_unchanged: _builtins.bool
+    """With `journal_only`: the branch was skipped already."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
+        is_unchanged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2911,8 +2953,11 @@ class SetRateLimitResponse(_message.Message):
 
     LIMITS_FIELD_NUMBER: _builtins.int
     IS_UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    IS_UNCHANGED_FIELD_NUMBER: _builtins.int
     is_unconfirmed: _builtins.bool
     """The rate is stored, but another coordinator has not shown in time that it has applied it."""
+    is_unchanged: _builtins.bool
+    """The same rate was set before, or there was none to remove."""
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[_registry_pb2.RateLimitStatus]:
         """All limits of the participant after the change."""
@@ -2922,10 +2967,11 @@ class SetRateLimitResponse(_message.Message):
         *,
         limits: _abc.Iterable[_registry_pb2.RateLimitStatus] | None = ...,
         is_unconfirmed: _builtins.bool = ...,
+        is_unchanged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unconfirmed", b"is_unconfirmed", "limits", b"limits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "is_unconfirmed", b"is_unconfirmed", "limits", b"limits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

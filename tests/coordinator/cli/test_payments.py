@@ -63,8 +63,8 @@ async def test_wake_finds_a_payment_and_is_audited(
 async def test_extend_moves_the_deadline_once_and_is_audited(
     harness: Harness, store: MemoryStore
 ) -> None:
-    for _ in range(2):
-        assert "timeout is 2h" in (await tx(harness, "extend", "x", "--to", "2h", *WHY)).out
+    for result in ("timeout is 2h", "unchanged: timeout was already 2h"):
+        assert result in (await tx(harness, "extend", "x", "--to", "2h", *WHY)).out
 
     stored = await harness.coordinator.initiators.get("x")
     assert stored.deadline_at - stored.created_at == 2 * HOUR_US

@@ -1,14 +1,17 @@
 """A console in the test process, connected to a coordinator over gRPC."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 
 import httpx
+import pytest
 import pytest_asyncio
+from playwright import async_api
 from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.app import console
 
 from tests.support.console import Browser, execute_until_stuck
 from tests.support.harness import Harness, run_harness
+from tests.support.servers.programs import require
 
 
 @pytest_asyncio.fixture
@@ -39,3 +42,20 @@ async def secrets(harness: Harness) -> dict[str, str]:
         scope: (await harness.coordinator.tokens.create(f"{scope}-ada", [scope], "test"))[1]
         for scope in ("viewer", "operator", "initiator", "admin")
     }
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def chromium() -> AsyncIterator[async_api.Browser]:
+    """A browser without windows."""
+    async with async_api.async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=require("chromium")[0])
+        yield browser
+        await browser.close()
+
+
+@pytest.fixture
+def errors() -> Iterator[list[str]]:
+    """Errors that pages have logged, and dialogs of scripts. There must be none at the end."""
+    found: list[str] = []
+    yield found
+    assert found == []

@@ -48,6 +48,24 @@ async def test_audit_page_links_commands_to_their_transactions(
         assert expected in await browser.open(f"/audit?{query}")
 
 
+async def test_audit_filters_find_parts_in_any_letter_case_unless_they_are_exact(
+    harness: Harness, browser: Browser
+) -> None:
+    await pause(harness, "order-17", "Ada", "r")
+    await pause(harness, "order-170", "bob", "r")
+
+    for query, expected in (
+        ("actor=aDA", ["order-17"]),
+        ("xid=ORDER-17", ["order-170", "order-17"]),
+        ("xid=70", ["order-170"]),
+        ("xid=order-17&exact=1", ["order-17"]),
+    ):
+        assert re.findall(r"order-\d+", await browser.open(f"/audit?{query}")) == expected, query
+    for options, rows in (((), 1), (("--partial",), 2)):
+        words = ("audit", "list", "--xid", "order-17", *options)
+        assert (await run(*words, server=harness.server.address)).out.count("order-") == rows
+
+
 async def test_audit_page_has_further_pages_and_a_file(harness: Harness, browser: Browser) -> None:
     for number in range(51):
         await pause(harness, f"x{number}", "ada", "=1+1")

@@ -57,7 +57,6 @@ async def test_every_command_of_an_undecided_transaction_works(
 
     for name in ("pause", "resume", "cancel"):
         response = await browser.submit(f"/command/{name}?xid=x", reason="test")
-        assert response.headers["location"] == f"/transaction?xid=x&done={name}"
         assert "(ada: test)." in await browser.open(response.headers["location"])
 
     await harness.transactions.Wait(initiator_pb2.WaitRequest(xid="x"))
@@ -73,7 +72,7 @@ async def test_console_offers_no_confirm_without_a_commit(
     page = (await browser.client.get("/transaction?xid=x")).text
 
     assert re.findall(r'href="/command/(\w+)', page) == ["extend", "cancel", "pause"]
-    assert "is not possible" in await browser.open("/command/confirm?xid=x", 409)
+    assert "no such command" in await browser.open("/command/confirm?xid=x", 404)
 
 
 async def test_command_requires_a_reason(browser: Browser, stuck: str) -> None:
@@ -144,22 +143,25 @@ async def test_wake_confirms_a_paid_order(harness: Harness, browser: Browser) ->
 
 
 @pytest.mark.parametrize(
-    ("timeout", "status", "error"),
+    ("timeout", "error"),
     [
-        ("3d", 409, "because the reservation of branch 'stock' expires then"),
-        ("10m", 409, "must be longer than 30m"),
-        ("soon", 400, "such as 45m or 3d"),
-        ("9" * 30 + "d", 400, "at most 30d"),
+        ("3d", "The timeout can be at most 2h"),
+        ("10m", "is 30m already. For 10m more, enter 40m."),
+        ("30m", "is 30m already. For 30m more, enter 1h."),
+        ("0s", "is 30m already."),
+        ("30", "such as 45m or 3d"),
+        ("9" * 30 + "d", "such as 45m or 3d"),
     ],
 )
 async def test_extend_form_explains_a_rejected_timeout(
-    harness: Harness, browser: Browser, timeout: str, status: int, error: str
+    harness: Harness, browser: Browser, timeout: str, error: str
 ) -> None:
     await place_unpaid_order(harness)
 
     response = await browser.submit("/command/extend?xid=x", reason="a transfer", timeout=timeout)
 
-    assert response.status_code == status
+    assert response.status_code == 400
+    assert "timeout_ms" not in response.text
     assert error in text_of(response.text)
     assert "The timeout is 30m, and can be at most 2h" in text_of(response.text)
     assert f'value="{timeout}"' in response.text

@@ -2,10 +2,9 @@
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -19,7 +18,6 @@ from playwright.async_api import (
     Locator,
     Page,
     ViewportSize,
-    async_playwright,
     expect,
 )
 from trypact.v1 import initiator_pb2, transaction_pb2
@@ -29,14 +27,11 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 
 from tests.support.cli import run
 from tests.support.console import console_at, console_of, execute_until_stuck
-from tests.support.failing_pivot import Refunds
 from tests.support.harness import MESSAGE, Harness, branch, run_harness
 from tests.support.marks import soak_except
 from tests.support.scripted_participant import ok, refuses, says
 from tests.support.servers.process import free_port
-from tests.support.servers.programs import require
 from tests.support.servers.proxy import Proxy
-from tests.support.unpaid_order import place_unpaid_order
 from tests.support.waiting import SECONDS_MAX, until
 
 # One coordinator and one browser serve all tests.
@@ -111,23 +106,6 @@ async def address(coordinator: Harness) -> AsyncIterator[str]:
         yield url
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def chromium() -> AsyncIterator[Browser]:
-    """A browser without windows."""
-    async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=require("chromium")[0])
-        yield browser
-        await browser.close()
-
-
-@pytest.fixture
-def errors() -> Iterator[list[str]]:
-    """Errors that pages have logged, and dialogs of scripts. There must be none at the end."""
-    found: list[str] = []
-    yield found
-    assert found == []
-
-
 @pytest_asyncio.fixture(loop_scope="module")
 async def open_page(chromium: Browser, address: str, errors: list[str]) -> AsyncIterator[Open]:
     """Opens pages, each in a session of its own."""
@@ -183,28 +161,6 @@ async def test_stuck_transaction_is_settled_in_a_dialog(
 
     await expect(page.get_by_role("status")).to_contain_text("The branch was skipped.")
     await expect(page.locator(".timeline")).to_contain_text("ada: refunded by hand")
-
-
-async def test_failing_pivot_is_decided_in_a_dialog(open_page: Open, tmp_path: Path) -> None:
-    async with (
-        run_harness() as harness,
-        Refunds(harness, tmp_path) as refunds,
-        console_of(harness) as url,
-    ):
-        await refunds.start()
-        page = await open_page(f"{url}/transaction?xid=x")
-
-        await page.get_by_text("commands and background").click()
-        await page.get_by_role("link", name="Confirm in place of the pivot").click()
-        dialog = page.get_by_role("dialog", name="Confirm in place of the pivot")
-        await expect(dialog).to_contain_text("trypact tx confirm x stock refund --for-pivot")
-        await dialog.get_by_label("Reason").fill("refunded by hand")
-        await dialog.get_by_role("button", name="Confirm in place of the pivot").click()
-
-        await expect(page.get_by_role("status")).to_contain_text("Decided: Confirm.")
-        await update_until(page, page.get_by_role("heading", name="x Confirmed"))
-        await expect(page.locator(".timeline")).to_contain_text("ada: refunded by hand")
-        await page.close()
 
 
 @pytest.mark.soak
@@ -681,22 +637,4 @@ async def test_incident_of_10000_transactions_with_two_causes_is_repaired_from_t
         await page.goto("/")
         await expect(causes).to_contain_text(["the mailbox is full"])
         await expect(page.locator("#stuck")).to_contain_text("1000 transactions are stuck")
-        await page.close()
-
-
-@pytest.mark.soak
-async def test_unpaid_order_is_extended_in_a_dialog(open_page: Open) -> None:
-    async with run_harness() as harness, console_of(harness) as url:
-        await place_unpaid_order(harness)
-        page = await open_page(f"{url}/transaction?xid=x")
-
-        await page.get_by_text("Commands and background").click()
-        await page.get_by_role("link", name="Extend").click()
-        await expect(page.locator("#timeout")).to_be_focused(timeout=TIMEOUT_MS)
-        await page.keyboard.type("2h")
-        await page.keyboard.press("Tab")
-        await page.keyboard.type("a bank transfer\n")
-
-        await expect(page.get_by_role("status")).to_contain_text("Extended.", timeout=TIMEOUT_MS)
-        await expect(page.locator(".explain")).to_contain_text("2 hours after it started")
         await page.close()

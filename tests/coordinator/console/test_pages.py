@@ -68,7 +68,7 @@ async def test_search_finds_a_transaction_by_id_and_label(
     response = await browser.client.get("/transactions", params={"q": query})
 
     page = text_of(response.text) if response.status_code == 200 else ""
-    assert response.headers.get("location") == ADDRESS or f"Stuck {stuck} test" in page
+    assert response.headers.get("location", "").startswith(ADDRESS) or f"Stuck {stuck} test" in page
 
 
 async def test_search_finds_a_label_by_key_and_value_without_equals_sign(
@@ -78,7 +78,7 @@ async def test_search_finds_a_label_by_key_and_value_without_equals_sign(
 
     response = await browser.client.get("/transactions", params={"q": "order 18"})
 
-    assert response.headers["location"] == "/transaction?xid=x"
+    assert response.headers["location"] == "/transaction?xid=x&q=order+18"
 
 
 async def test_list_shows_views_pages_and_errors(harness: Harness, browser: Browser) -> None:
@@ -100,6 +100,18 @@ async def test_views_count_the_matches_of_the_search(harness: Harness, browser: 
     page = await browser.open("/transactions?view=cancelled&q=order+17")
 
     assert "All Stuck 2 Open 2 Waiting Scheduled Paused" in page
+
+
+async def test_waiting_orders_are_counted_and_are_not_delayed(
+    harness: Harness, browser: Browser
+) -> None:
+    for xid in ("a", "b"):
+        await place_unpaid_order(harness, xid)
+    await execute_until_stuck(harness, "stuck")
+
+    assert "Waiting 2 Scheduled" in await browser.open("/transactions")
+    assert "Waiting 1 Scheduled" in await browser.open("/transactions?view=all&q=a")
+    assert "waits for its payment or its initiator is not delayed" in await browser.open("/")
 
 
 async def test_transaction_page_explains_it(browser: Browser, stuck: str) -> None:

@@ -33,7 +33,7 @@ async def test_participant_without_a_limit_is_paused_and_resumed_with_an_audit_e
 
     paused = await browser.submit(PAUSE, reason="an outage")
 
-    assert paused.headers["location"] == "/participants#inventory"
+    assert "Paused inventory." in await browser.open(paused.headers["location"])
     assert rates(harness) == {"inventory": 0}
     assert "inventory paused" in await browser.open("/")
 
@@ -48,7 +48,8 @@ async def test_double_click_shows_the_result_of_the_first_click(
     harness: Harness, browser: Browser
 ) -> None:
     for address, expected in ((PAUSE, {"inventory": 0}), (RESUME, {})):
-        responses = [await browser.submit(address, reason="clicked") for _ in range(2)]
+        form = await browser.fill(address, reason="clicked")
+        responses = [await browser.client.post(address, data=form) for _ in range(2)]
 
         assert [each.status_code for each in responses] == [303, 303]
         assert rates(harness) == expected
@@ -96,7 +97,23 @@ async def test_viewer_sees_the_rate_but_cannot_pause(
 
     assert "inventory allows 5 requests a second" in page
     assert "Pause" not in page
-    assert (await browser.submit(PAUSE, reason="r")).status_code == 403
+    assert (await browser.client.get(PAUSE)).status_code == 403
+    form = await browser.fill("/sign-in", reason="r")
+    assert "Permission denied" in (await browser.client.post(PAUSE, data=form)).text
+    assert rates(harness) == {"inventory": 5}
+
+
+async def test_rate_that_is_set_again_is_reported_as_unchanged(
+    harness: Harness, browser: Browser
+) -> None:
+    unchanged = [
+        "Nothing was changed"
+        in (await run("participant", "limit", "inventory", rate, server=harness.server.address)).err
+        for rate in ("5", "5", "0", "0", "--reset", "--reset")
+    ]
+
+    assert unchanged == 3 * [False, True]
+    assert (await browser.open("/audit?command=limit")).count("no effect") == 3
 
 
 async def test_command_line_warns_of_the_stock_only_before_a_pause(harness: Harness) -> None:

@@ -193,7 +193,17 @@ async def test_label_is_found_by_its_value_however_rare_its_key_is(
         await harness.begin(f"plain{number}")
 
     for text in ("27", "É" * 100):
-        assert await search(browser, text) == page_of("labelled")
+        assert (await search(browser, text)).startswith(page_of("labelled"))
+
+
+async def test_order_that_is_found_by_a_label_says_so(harness: Harness, browser: Browser) -> None:
+    labels = {"customer": "55", "shop": "155", "note": "订单66号"}
+    await harness.execute(branch(), xid="order-7", labels=labels)
+
+    for text, label in (("55", "customer=55"), ("#55", "customer=55"), ("66", "note=订单66号")):
+        page = await browser.open(await search(browser, text))
+        assert f"is not in the id of this transaction. It matches its label {label} ." in page
+    assert "It matches" not in await browser.open(await search(browser, "7"))
 
 
 @pytest.mark.parametrize("xid", ["tracking:77", "order=34", "state=red", "name:x", '"a"', "+++"])

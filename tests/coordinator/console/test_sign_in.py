@@ -160,12 +160,34 @@ async def test_viewer_cannot_run_commands(
     assert "lacks the scope operator" in await browser.open("/command/cancel?xid=x", 403)
     token = form_token_of((await browser.client.get("/sign-in")).text)
     form = {"token": token, "reason": "r"}
-    assert (await browser.client.post("/command/cancel?xid=x", data=form)).status_code == 403
+    assert (await browser.client.post("/command/pause?xid=x", data=form)).status_code == 403
     browser.client.cookies.clear()
     await sign_in(browser, secrets["operator"])
     done = await browser.submit("/command/cancel?xid=x", reason="r")
 
     assert "Cancelled by operator-ada: r" in await browser.open(done.headers["location"])
+
+
+async def test_pages_follow_the_scopes_of_a_token_and_a_denial_names_its_order(
+    harness: Harness, browser: Browser
+) -> None:
+    await harness.begin("order-17")
+    tokens = harness.coordinator.tokens
+    await tokens.create("root", ["admin"], "test")
+    await sign_in(browser, (await tokens.create("ada", ["viewer"], "test"))[1])
+    order, cancel = "/transaction?xid=order-17", "/command/cancel?xid=order-17"
+
+    await tokens.update("ada", ["operator"], [])
+    assert cancel in (await browser.client.get(order)).text
+    form = await browser.fill(cancel, reason="r")
+    await tokens.update("ada", [], ["operator"])
+    assert cancel not in (await browser.client.get(order)).text
+    assert (await browser.client.post(cancel, data=form)).status_code == 403
+    await tokens.update("ada", ["admin"], [])
+    await harness.coordinator.audit.close()
+
+    assert "ada Cancel order-17 denied" in await browser.open("/audit?xid=17")
+    assert (await browser.open("/audit")).count("sign in") == 1
 
 
 async def test_session_ends_when_its_token_is_revoked(

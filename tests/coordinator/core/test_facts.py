@@ -10,6 +10,7 @@ from trypact_coordinator.core.errors import LimitExceeded, XidConflict
 from trypact_coordinator.core.events import (
     CommitRequested,
     Ok,
+    PauseCommand,
     Registered,
     ResumeCommand,
     RollbackRequested,
@@ -53,15 +54,15 @@ def with_omitted_call() -> Scenario:
     scenario = Scenario(interactive=True)
 
     def fill_half_of_the_timeline() -> None:
-        for _ in range(TIMELINE_ENTRIES_MAX // 2):
-            scenario.apply(ResumeCommand("ann", "again"))
+        for _ in range(TIMELINE_ENTRIES_MAX // 4):
+            scenario.apply(PauseCommand("ann", "again")).apply(ResumeCommand("ann", "again"))
 
     fill_half_of_the_timeline()
     scenario.apply(Registered(CREDIT)).answers(CREDIT.id, Operation.TRY, Ok())
     scenario.apply(ServiceCallEnded("Sell", (CREDIT.id,), caller_run_id="order"))
     fill_half_of_the_timeline()
     kinds = {entry.kind for entry in scenario.tx.timeline}
-    assert kinds == {EntryKind.BEGUN, EntryKind.RESUMED, EntryKind.OMITTED}
+    assert kinds == {EntryKind.BEGUN, EntryKind.PAUSED, EntryKind.RESUMED, EntryKind.OMITTED}
     return scenario
 
 

@@ -55,7 +55,8 @@ class Return:
 
     def answer(self, answer: Answer) -> None:
         self.now += 1
-        self.apply(RetryCommand("ada", "again"))
+        if not self.tx.branches[0].in_flight:
+            self.apply(RetryCommand("ada", "again"))
         self.apply(Answered("refund", Operation.TRY, self.tx.branches[0].attempt, answer))
 
     def rejection(self) -> str:

@@ -163,7 +163,7 @@ def test_full_timeline_keeps_the_result_of_a_skip() -> None:
     scenario = Scenario(STOCK, MONEY).confirmed_tries()
 
     for number in range(2 * TIMELINE_ENTRIES_MAX):
-        scenario.apply(PauseCommand("ada", "test"))
+        scenario.apply((ResumeCommand if number % 2 else PauseCommand)("ada", "test"))
         if number == TIMELINE_ENTRIES_MAX:
             skip(scenario, SkippedRow(True, F.TRIED))
 

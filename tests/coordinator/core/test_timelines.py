@@ -13,6 +13,7 @@ from trypact._protocol.limits import (
 from trypact_coordinator.core.events import (
     Answer,
     Ok,
+    PauseCommand,
     Pending,
     Reconnected,
     Recovered,
@@ -183,10 +184,11 @@ def test_timeline_is_limited_and_keeps_its_beginning():
     scenario = waiting(POINTS)
 
     for _ in range(TIMELINE_ENTRIES_MAX):
-        scenario.apply(ResumeCommand("ann", "again"))
+        scenario.apply(PauseCommand("ann", "again")).apply(ResumeCommand("ann", "again"))
 
     kinds = [entry.kind for entry in scenario.tx.timeline]
     assert len(kinds) <= TIMELINE_ENTRIES_MAX
     assert (kinds[0], kinds[-1]) == (EntryKind.BEGUN, EntryKind.RESUMED)
     omitted = next(each.number for each in scenario.tx.timeline if each.kind is EntryKind.OMITTED)
-    assert kinds.count(EntryKind.RESUMED) + omitted == TIMELINE_ENTRIES_MAX
+    kept = kinds.count(EntryKind.PAUSED) + kinds.count(EntryKind.RESUMED)
+    assert kept + omitted == 2 * TIMELINE_ENTRIES_MAX

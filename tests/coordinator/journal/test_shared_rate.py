@@ -58,7 +58,7 @@ async def test_bursts_at_three_coordinators_stay_below_the_rate_of_the_provider(
         limits = (("refund", RateLimit("api", allowed * 0.8)),)
         row = Instance("psp", "1", "psp", (("refund", (Kind.MESSAGE,)),), 0, rate_limits=limits)
         await coordinators[0].registry.register(row)
-        assert await coordinators[1].rates.set("psp", "api", 0)
+        assert (await coordinators[1].rates.set("psp", "api", 0)).is_confirmed
         for number in range(2 * allowed):
             specs = (Spec(f"{at}-{number}", "refund", 60_000, b"f") for at in range(3))
             await asyncio.gather(
@@ -70,7 +70,7 @@ async def test_bursts_at_three_coordinators_stay_below_the_rate_of_the_provider(
         await last_for(1)
         assert not times
 
-        assert await coordinators[2].rates.set("psp", "api", None)
+        assert (await coordinators[2].rates.set("psp", "api", None)).is_confirmed
         await until(lambda: len(times) == 6 * allowed)
 
     busiest = max(bisect_left(times, at + 1) - index for index, at in enumerate(times))

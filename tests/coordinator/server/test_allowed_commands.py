@@ -24,8 +24,9 @@ def test_undecided_transaction_can_be_extended_cancelled_and_paused() -> None:
     assert commands(scenario) == {
         "EXTEND": "Moves the deadline, so that reservations are held for longer. The timeout is "
         "1m, and can be at most 30d.",
-        "CANCEL": "The decision is Cancel. Reservations that are released: inventory.reserve, "
-        "balance.freeze.",
+        "CANCEL": "The decision is Cancel. These steps have succeeded, and are undone: "
+        "inventory.reserve. These have no result yet, and are undone if they succeeded: "
+        "balance.freeze. If the buyer has paid, that means a refund.",
         "PAUSE": "No calls are made until the transaction is resumed. The deadline still applies.",
     }
 

@@ -142,7 +142,7 @@ class Lab:
         await self.start()
 
     async def set_rate(self, per_second: float | None, only: str = "") -> None:
-        assert await self.coordinator.rates.set("psp", only, per_second)
+        assert (await self.coordinator.rates.set("psp", only, per_second)).is_confirmed
 
     async def _serve(self, call: Call) -> Answer:
         participant, verb = call.branch.action.split(".")

@@ -7,7 +7,7 @@ to the transaction's timeline. No command can reverse a decision.
 import getpass
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 from trypact._command_line.durations import write_ms
@@ -30,6 +30,22 @@ journal_only_option = click.option(
     help="Skip without calling the participant, if it is gone or has no fence. Its fence row stays "
     "open, so the operation may have taken effect, or may still do so.",
 )
+
+
+class _Results(NamedTuple):
+    """The texts for the column RESULT."""
+
+    changed: str
+    unchanged: str
+    # Whether the command needs calls for its effect, which a pause delays.
+    needs_calls: bool = True
+
+    def of(self, response: Any) -> str:
+        text = self.unchanged if response.is_unchanged else self.changed
+        return f"{text}, but paused" if self.is_delayed(response) else text
+
+    def is_delayed(self, response: Any) -> bool:
+        return self.needs_calls and bool(response.transaction.pause_effect)
 
 
 def _action_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -58,7 +74,7 @@ def user_name() -> str:
         return "unknown"
 
 
-def _simple(name: str, request: type, result: Callable[[Any], str], help_: str) -> click.Command:
+def _simple(name: str, request: type, results: _Results, help_: str) -> click.Command:
     """Create a command whose only arguments are xids."""
 
     @click.command(name, help=help_)
@@ -66,7 +82,7 @@ def _simple(name: str, request: type, result: Callable[[Any], str], help_: str) 
     @_action_options
     def command(xids: tuple[str, ...], reason: str, actor: str, **options: Any) -> None:
         requests = [(xid, request(xid=xid, reason=reason, actor=actor)) for xid in read_xids(xids)]
-        _call_each(requests, result, **options)
+        _call_each(requests, results, **options)
 
     return command
 
@@ -87,7 +103,8 @@ _for_pivot = click.option(
 def cancel(xids: tuple[str, ...], for_pivot: bool, reason: str, actor: str, **options: Any) -> None:
     """Cancel undecided transactions.
 
-    After a pivot was sent, that is possible only with --for-pivot.
+    After a pivot was sent, that is possible only with --for-pivot. A paused transaction is undone
+    only after it is resumed.
     """
     request = partial(
         admin_pb2.DecideTransactionRequest,
@@ -129,12 +146,10 @@ def confirm(
 def _decide(
     requests: Sequence[tuple[str, Any]], name: str, *, for_pivot: bool, **options: Any
 ) -> None:
-    def result(tx: Any) -> str:
-        return f"decided {name}, but paused" if tx.summary.paused else f"decided {name}"
-
+    results = _Results(f"decided {name}", f"unchanged: was already decided {name}")
     # After a failure, the pivot's calls may have ended, or its own answer may have decided.
     failure = "decided as requested" if for_pivot else "changed"
-    decided = _call_each(requests, result, failure=failure, **options)
+    decided = _call_each(requests, results, failure=failure, **options)
     if for_pivot and options["output"] in (Format.TABLE, Format.WIDE):
         pivots = ((tx, branch) for tx in decided for branch in tx.branches if branch.pivot)
         for tx, pivot in pivots:
@@ -163,7 +178,11 @@ def extend(xids: tuple[str, ...], timeout_ms: int, reason: str, actor: str, **op
         admin_pb2.ExtendTransactionRequest, timeout_ms=timeout_ms, reason=reason, actor=actor
     )
     requests = [(xid, request(xid=xid)) for xid in read_xids(xids)]
-    _call_each(requests, _always(f"timeout is {write_ms(timeout_ms)}"), **options)
+    timeout = write_ms(timeout_ms)
+    results = _Results(
+        f"timeout is {timeout}", f"unchanged: timeout was already {timeout}", needs_calls=False
+    )
+    _call_each(requests, results, renamed=("timeout_ms", "--to"), **options)
 
 
 @click.command("skip-branch")
@@ -184,52 +203,45 @@ def skip_branch(
     request = admin_pb2.SkipBranchRequest(
         xid=xid, branch_id=branch_id, reason=reason, actor=actor, journal_only=journal_only
     )
-    (tx,) = _call_each([(xid, request)], _always("skipped"), **options)
+    results = _Results("skipped", "unchanged: was already skipped")
+    (tx,) = _call_each([(xid, request)], results, **options)
     if options["output"] in (Format.TABLE, Format.WIDE):
         print_prose(skip_advice(tx, branch_id))
 
 
-def _retried(tx: Any) -> str:
-    return "retried" if tx.summary.HasField("waiting_for") else "nothing to retry"
-
-
-def _woken(tx: Any) -> str:
-    if not any(branch.is_polled for branch in tx.branches):
-        return "nothing to wake"
-    return "woken, but paused" if tx.summary.paused else "woken"
-
-
-def _always(result: str) -> Callable[[Any], str]:
-    return lambda _: result
-
-
 def _call_each(
     requests: Sequence[tuple[str, Any]],
-    result: Callable[[Any], str],
+    results: _Results,
     *,
     output: Format,
     server: str,
     timeout: int,
     failure: str = "changed",
+    renamed: tuple[str, str] | None = None,
 ) -> list[Any]:
-    changed, errors = [], []
+    """Send the requests, and print their results. `renamed` is a field and its option's name."""
+    responses, errors = [], []
     with connected(server, timeout) as client:
         for xid, request in requests:
             try:
-                response = call(client, request, f"transaction {xid} was not {failure}")
+                responses.append(call(client, request, f"transaction {xid} was not {failure}"))
             except CommandError as error:
+                if renamed:
+                    error.cause = error.cause.replace(*renamed, 1)
                 errors.append(error)
-            else:
-                changed.append(response.transaction)
+    transactions = [response.transaction for response in responses]
+    texts = {each.transaction.summary.xid: results.of(each) for each in responses}
     columns = [
         ("XID", lambda tx: tx.summary.xid),
-        ("RESULT", result),
+        ("RESULT", lambda tx: texts[tx.summary.xid]),
         ("STATE", lambda tx: state_name(tx.summary.state)),
     ]
-    if changed:
-        print_rows(output, changed, columns, id_of=lambda tx: str(tx.summary.xid))
+    if transactions:
+        print_rows(output, transactions, columns, id_of=lambda tx: str(tx.summary.xid))
+    for tx in (each.transaction for each in responses if results.is_delayed(each)):
+        click.echo(f"{tx.summary.xid}: {tx.pause_effect}", err=True)
     raise_combined(errors, len(requests), failure)
-    return changed
+    return transactions
 
 
 def raise_combined(errors: Sequence[CommandError], total: int, verb: str) -> None:
@@ -254,26 +266,26 @@ COMMANDS: tuple[click.Command, ...] = (
     _simple(
         "retry",
         admin_pb2.RetryTransactionRequest,
-        _retried,
+        _Results("retried", "nothing to retry"),
         "Retry failing calls immediately instead of after their backoff.",
     ),
     _simple(
         "wake",
         admin_pb2.WakeTransactionRequest,
-        _woken,
+        _Results("woken", "nothing to wake"),
         "Poll pending operations now, as a webhook's wake does.",
     ),
     extend,
     _simple(
         "pause",
         admin_pb2.PauseTransactionRequest,
-        _always("paused"),
+        _Results("paused", "unchanged: was already paused", needs_calls=False),
         "Stop the calls of transactions. Their deadlines still apply.",
     ),
     _simple(
         "resume",
         admin_pb2.ResumeTransactionRequest,
-        _always("resumed"),
+        _Results("resumed", "unchanged: was not paused"),
         "Resume the calls of paused or frozen transactions.",
     ),
     confirm,

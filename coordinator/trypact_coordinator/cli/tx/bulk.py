@@ -18,7 +18,7 @@ from trypact_coordinator.cli.tx.actions import (
     reason_options,
 )
 from trypact_coordinator.cli.tx.search import no_such_participant, search
-from trypact_coordinator.console.bulk import Plan, Run, filter_for
+from trypact_coordinator.console.bulk import ErrorFilter, Plan, Run, filter_for
 from trypact_coordinator.console.model.commands import find_bulk_command
 from trypact_coordinator.message_fields import remaining_text
 from trypact_coordinator.text import one_line, quoted
@@ -38,6 +38,12 @@ _PIPE_INTERVAL_S = 5.0
 )
 @click.option(
     "--filter", "filter_", metavar="FILTER", help="Select matching transactions, as in `tx list`."
+)
+@click.option(
+    "--error",
+    default="",
+    metavar="WORDS",
+    help="Of the selected transactions, change only those whose error has these words.",
 )
 @click.option(
     "--rate",
@@ -75,7 +81,7 @@ def bulk(
     if options["journal_only"] and name != "skip-branch":
         raise click.UsageError("--journal-only applies only to skip-branch")
     with connected(options["server"], options["timeout"]) as client:
-        plan = _plan(client, name, read_xids(xids), terms)
+        plan = _plan(client, name, read_xids(xids), terms, options["error"].strip())
         _print_preview(name, plan)
         if not plan.commands:
             return
@@ -88,12 +94,14 @@ def bulk(
             _print_skips(run)
             for xid, message in run.rejected.items():
                 click.echo(f"rejected {xid}: {one_line(message)}", err=True)
+            if run.delayed:
+                click.echo(run.delay(), err=True)
             click.echo(_progress(run))
     _raise_if_incomplete(run, options["server"])
 
 
-def _plan(client: AdminClient, name: str, xids: list[str], terms: list[str]) -> Plan:
-    plan = Plan(find_bulk_command(name) or admin_pb2.COMMAND_KIND_UNSPECIFIED)
+def _plan(client: AdminClient, name: str, xids: list[str], terms: list[str], error: str) -> Plan:
+    plan = Plan(find_bulk_command(name) or admin_pb2.COMMAND_KIND_UNSPECIFIED, ErrorFilter(error))
     if terms:
         filter_ = filter_for(plan.kind, *terms)
         found = search(client, filter_, plan.capacity, command_kind=plan.kind)
@@ -108,11 +116,13 @@ def _plan(client: AdminClient, name: str, xids: list[str], terms: list[str]) -> 
 
 def _print_preview(name: str, plan: Plan) -> None:
     click.echo(f"Transactions for {name}: {len(plan.commands)}")
+    if plan.other_errors:
+        click.echo(f"Not included, because they have other errors: {plan.other_errors}")
     if plan.excluded:
         click.echo(f"Not included, because the command does not apply to them now: {plan.excluded}")
     elif plan.unknown_participant:
         click.echo(no_such_participant(plan.unknown_participant))
-    elif not plan.commands:
+    elif not plan.read:
         click.echo("Nothing to do. `trypact tx causes` shows whether any transactions are stuck.")
     if plan.ambiguous:
         print_prose(
@@ -120,8 +130,8 @@ def _print_preview(name: str, plan: Plan) -> None:
             "--cause or --filter participant=NAME."
         )
     if plan.remaining:
-        read = len(plan.commands) + plan.excluded
-        click.echo(f"Only the newest {read} were read, and {remaining_text(plan.remaining)} match.")
+        more = remaining_text(plan.remaining)
+        click.echo(f"Only the newest {plan.read} were read, and {more} match.")
     errors = [(each.text, len(each.xids)) for each in plan.errors()]
     for title, groups in (("ERROR", errors), ("EFFECT", plan.effects())):
         if groups:
@@ -171,8 +181,8 @@ def _print_skips(run: Run) -> None:
 
 
 def _progress(run: Run) -> str:
-    sent = f"{run.changed} changed, {len(run.rejected)} rejected, {run.remaining} remaining"
-    return f"{sent}; {run.results()}" if run.is_retry and run.changed else sent
+    has_results = run.is_retry and (run.changed or run.unchanged)
+    return f"{run.progress()}; {run.results()}" if has_results else run.progress()
 
 
 def _raise_if_incomplete(run: Run, server: str) -> None:

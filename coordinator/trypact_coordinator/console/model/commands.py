@@ -14,11 +14,14 @@ class CommandText:
     # In URLs.
     name: str
     title: str
-    # Shown after the command was run, if the timeline has an entry of this kind.
+    # Shown after the command has changed a transaction.
     done: str
+    # The kind of its entry in the timeline.
     entry_kind: admin_pb2.EntryKind.ValueType
     # False for a command that needs a value or evidence for each transaction.
     allows_bulk: bool = True
+    # Whether its effect needs calls, which a pause delays.
+    needs_calls: bool = True
 
     @property
     def subcommand(self) -> str:
@@ -32,10 +35,15 @@ COMMANDS = {
     ),
     admin_pb2.COMMAND_KIND_WAKE: CommandText("wake", "Wake", "Woken.", admin_pb2.ENTRY_KIND_WOKEN),
     admin_pb2.COMMAND_KIND_EXTEND: CommandText(
-        "extend", "Extend", "Extended.", admin_pb2.ENTRY_KIND_EXTENDED, allows_bulk=False
+        "extend",
+        "Extend",
+        "Extended.",
+        admin_pb2.ENTRY_KIND_EXTENDED,
+        allows_bulk=False,
+        needs_calls=False,
     ),
     admin_pb2.COMMAND_KIND_PAUSE: CommandText(
-        "pause", "Pause", "Paused.", admin_pb2.ENTRY_KIND_PAUSED
+        "pause", "Pause", "Paused.", admin_pb2.ENTRY_KIND_PAUSED, needs_calls=False
     ),
     admin_pb2.COMMAND_KIND_RESUME: CommandText(
         "resume", "Resume", "Resumed.", admin_pb2.ENTRY_KIND_RESUMED

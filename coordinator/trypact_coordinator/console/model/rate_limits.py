@@ -63,10 +63,17 @@ class Switch:
         options = f'{"--reset" if self.is_paused else "0"}{only} --reason "…"'
         return command_line("participant limit", self.participant.name, options=options)
 
-    def has_effect_of(self, command: str) -> bool:
-        """Return whether its state is already the one that a command would leave."""
-        is_reset = not self.status.HasField("override_per_second")
-        return (command == "pause" and self.is_paused) or (command == "resume" and is_reset)
+    @property
+    def done(self) -> str:
+        """The report after the command."""
+        if self.is_paused:
+            return " ".join([f"Resumed {self.key}.", *self._remaining_pauses()])
+        return f"Paused {self.key}."
+
+    @property
+    def obstacle(self) -> str:
+        """Why its state does not allow the other command."""
+        return f"{self.key} is {'paused already' if self.is_paused else 'not paused'}."
 
     def request(self, actor: str, reason: str) -> admin_pb2.SetRateLimitRequest:
         """Return the request that runs the command."""
@@ -95,10 +102,14 @@ class Switch:
             effect = (
                 f"The declared rate of {self.status.declared_per_second:g} a second applies again."
             )
+        return [effect, *self._remaining_pauses()]
+
+    def _remaining_pauses(self) -> list[str]:
         # The pause of the whole participant overlaps with that of each limit.
         overlapping = (x for x in switches(self.participant) if bool(x.name) != bool(self.name))
-        remaining = [x.key for x in overlapping if x.is_paused]
-        return [effect, *(f"Calls still wait until the pause of {key} ends." for key in remaining)]
+        return [
+            f"Calls still wait until the pause of {x.key} ends." for x in overlapping if x.is_paused
+        ]
 
 
 def switches(participant: registry_pb2.Participant) -> list[Switch]:

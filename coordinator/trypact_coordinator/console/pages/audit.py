@@ -21,7 +21,7 @@ from trypact_coordinator.text import csv_text
 
 _PAGE_SIZE = 50
 _CSV_PAGE_SIZE = 1_000
-_FILTERS = ("actor", "command", "xid", "day")
+_FILTERS = ("actor", "command", "xid", "day", "exact")
 
 
 async def audit(site: Site, request: Request) -> Response:
@@ -79,6 +79,7 @@ def _search(
         actor=filters["actor"],
         command=audit_command(filters["command"]),
         target=filters["xid"],
+        is_partial=not filters["exact"],
         page_size=page_size,
         page_token=page_token,
     )

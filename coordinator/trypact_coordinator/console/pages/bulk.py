@@ -9,15 +9,14 @@ from trypact.v1 import admin_pb2
 
 from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.console.admin_api import AdminApi
-from trypact_coordinator.console.bulk import Plan, Run, filter_for
+from trypact_coordinator.console.bulk import ErrorFilter, Plan, Run, filter_for
 from trypact_coordinator.console.bulk_jobs import Job
 from trypact_coordinator.console.forms import STALE_FORM, read_form, reason_error
 from trypact_coordinator.console.model.commands import COMMANDS, find_bulk_command
 from trypact_coordinator.console.site import Site
 
 _PAGE_SIZE = 250
-# The address of a preview holds this number of xids.
-_XIDS_IN_LINK_MAX = 50
+_SELECTING_PARAMETERS = ("command", "filter", "xid")
 
 
 async def preview_bulk(site: Site, request: Request) -> Response:
@@ -26,7 +25,8 @@ async def preview_bulk(site: Site, request: Request) -> Response:
     kind = find_bulk_command(parameters.get("command", ""))
     if kind is None:
         raise AdminApiError("NOT_FOUND", "The console has no such command.")
-    plan, filter_ = Plan(kind), ""
+    error_filter = ErrorFilter(parameters.get("error", "").strip(), "exact" in parameters)
+    plan, filter_ = Plan(kind, error_filter), ""
     search = parameters.get("filter", "")
     if xids := parameters.getlist("xid"):
         for xid in dict.fromkeys(xids):
@@ -35,7 +35,8 @@ async def preview_bulk(site: Site, request: Request) -> Response:
     else:
         filter_ = filter_for(kind, search) or "stuck=true"
         await _add_matching(site.api, plan, filter_)
-    job = site.bulk_jobs.add(request.state.session.name, filter_, search, Run(plan))
+    selection = [each for each in parameters.multi_items() if each[0] in _SELECTING_PARAMETERS]
+    job = site.bulk_jobs.add(request.state.session.name, filter_, selection, Run(plan))
     return _page(site, request, job)
 
 
@@ -54,7 +55,6 @@ async def _add_matching(api: AdminApi, plan: Plan, filter_: str) -> None:
 
 async def show_bulk(site: Site, request: Request) -> Response:
     """Show the progress of a command, or its preview if it was not started."""
-    await request.state.session.require_valid_token()
     return _page(site, request, _find_job(site, request))
 
 
@@ -63,14 +63,11 @@ async def control_bulk(site: Site, request: Request) -> Response:
     form = await read_form(request)
     job = _find_job(site, request)
     reason, rate = form.get("reason", "").strip(), form.get("rate", "")
-    is_current = site.form_token.accepts(request, form.get("token", ""))
-    if is_current and "stop" in form:
-        # Even while the coordinator cannot check the token, because the commands are still retried.
-        job.run.stop()
-    await request.state.session.require_valid_token()
-    if not is_current:
+    if not site.form_token.accepts(request, form.get("token", "")):
         return _page(site, request, job, reason, STALE_FORM, 403)
-    if job.task is None and "stop" not in form:
+    if "stop" in form:
+        job.run.stop()
+    elif job.task is None:
         if error := reason_error(reason):
             return _page(site, request, job, reason, error, 400)
         if not (rate.isdecimal() and len(rate) < 10 and 1 <= int(rate) <= BULK_RATE_MAX):
@@ -108,5 +105,4 @@ def _page(
         error=error,
         rate=BULK_RATE_DEFAULT,
         rate_max=BULK_RATE_MAX,
-        links_max=_XIDS_IN_LINK_MAX,
     )

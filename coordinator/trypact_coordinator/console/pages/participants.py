@@ -28,5 +28,6 @@ async def participants(site: Site, request: Request) -> Response:
         "participants",
         now=micros(registry, "now"),
         participants=rows,
+        report=site.submissions.report(request),
         is_unconfirmed="unconfirmed" in request.query_params,
     )

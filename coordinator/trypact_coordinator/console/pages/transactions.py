@@ -31,7 +31,9 @@ VIEWS = {
     "cancelled": ("Cancelled", "state=CANCELLED"),
     "hour": ("Last hour", "newer_than=1h"),
 }
-_COUNTED_VIEWS = ("stuck", "open", "scheduled")
+_COUNTED_VIEWS = ("stuck", "open", "waiting", "scheduled", "paused")
+# The coordinator has the totals of these views without a search.
+_VIEWS_OF_ACTIVITY = ("stuck", "open", "scheduled")
 _Found = admin_pb2.ListTransactionsResponse
 
 
@@ -64,7 +66,6 @@ async def transactions(site: Site, request: Request) -> Response:
         view=view,
         views=VIEWS,
         counts=await _count_views(api, reading),
-        count_max=REMAINING_COUNT_MAX,
         found=found,
         filter=" AND ".join(filter(None, [VIEWS[view][1], reading.filter])),
         now=micros(found, "now"),
@@ -106,7 +107,11 @@ def _address_of_order(
     if matches and (reading.is_inexact or not reading.is_by_words):
         return ""
     if outcome := outcome_of_one_key([exact, *matches] if exact else matches):
-        return "" if found.next_page_token else f"/transaction?{urlencode({'xid': outcome.xid})}"
+        # The page says so if the search has found the order by a label.
+        query = {"xid": outcome.xid} | (
+            {"q": search.words} if search.matched_labels(outcome) else {}
+        )
+        return "" if found.next_page_token else f"/transaction?{urlencode(query)}"
     labels = search.labels_among(each.labels for each in matches)
     if len(labels) == 1 and not exact:
         ((key, value),) = labels
@@ -115,16 +120,20 @@ def _address_of_order(
     return ""
 
 
-async def _count_views(api: AdminApi, reading: Reading) -> dict[str, int]:
-    """Count the matches of a search in the views Stuck, Open and Scheduled."""
+async def _count_views(api: AdminApi, reading: Reading) -> dict[str, str]:
+    """Count the matches of a search in the views that need attention; omit the empty ones."""
+    totals = {}
     if not reading.filter:
         activity = await api.activity()
-        return {view: getattr(activity, f"{view}_transactions") for view in _COUNTED_VIEWS}
-    counts = {}
+        totals = {view: getattr(activity, f"{view}_transactions") for view in _VIEWS_OF_ACTIVITY}
+    counts = {view: f"{total:,}" for view, total in totals.items() if total}
     # One after another, because the coordinator limits concurrent searches.
-    for view in _COUNTED_VIEWS:
-        found, _ = await _find(api, [VIEWS[view][1], reading.filter], 1, is_counted=True)
-        counts[view] = len(found.transactions) + found.remaining
+    for view in (each for each in _COUNTED_VIEWS if each not in totals):
+        # Only on a page does the coordinator tell waiting transactions from failing ones.
+        size = PAGE_SIZE if view == "waiting" else 1
+        found, _ = await _find(api, [VIEWS[view][1], reading.filter], size, is_counted=True)
+        if count := len(found.transactions) + found.remaining:
+            counts[view] = f"{count:,}{'+' if found.remaining >= REMAINING_COUNT_MAX else ''}"
     return counts
 
 

@@ -11,6 +11,7 @@ const SELECTED = "This page is not updated while rows or text are selected.";
 let etag = '""';
 let failures = 0;
 let isLeaving = false;
+let isOpeningDialog = false;
 
 function showNote(text) {
   const note = document.querySelector(".stale");
@@ -94,10 +95,13 @@ document.addEventListener("visibilitychange", tryToUpdate);
 // "Back" can restore a page from before a command or a sign-out.
 window.addEventListener("pageshow", (event) => event.persisted && loadAgain());
 
+async function fetchPage(address) {
+  const response = await fetch(address);
+  return new DOMParser().parseFromString(await response.text(), "text/html");
+}
+
 async function openDialog(link) {
-  const response = await fetch(link.href);
-  const page = new DOMParser().parseFromString(await response.text(), "text/html");
-  const form = page.querySelector("#command");
+  const form = (await fetchPage(link.href)).querySelector("#command");
   if (!form) return location.assign(link.href);
   const dialog = document.createElement("dialog");
   dialog.append(form);
@@ -110,14 +114,34 @@ async function openDialog(link) {
   });
   dialog.showModal();
   dialog.querySelector("#timeout, #reason")?.focus();
+  // On a phone, the focus would scroll the effect out of sight.
+  dialog.scrollTop = 0;
 }
+
+// The second click of a double click would hit whatever the first one has opened.
+document.addEventListener("click", (event) => {
+  if (event.detail > 1 && event.target.closest("a, button")) event.preventDefault();
+});
 
 document.addEventListener("click", (event) => {
   const link = event.target.closest("a[data-dialog]");
   const opensTab = event.ctrlKey || event.metaKey || event.shiftKey || event.button;
-  if (!link || opensTab) return;
+  if (!link || opensTab || event.defaultPrevented) return;
   event.preventDefault();
-  openDialog(link).catch(() => location.assign(link.href));
+  if (isOpeningDialog) return;
+  isOpeningDialog = true;
+  openDialog(link).catch(() => location.assign(link.href)).finally(() => { isOpeningDialog = false; });
+});
+
+// The server computes the new expiry, so that only it has to parse durations.
+document.addEventListener("input", async ({ target }) => {
+  if (target.id !== "timeout") return;
+  const typed = target.value;
+  const address = `${target.form.action}&${new URLSearchParams({ timeout: typed })}`;
+  const latest = (await fetchPage(address).catch(() => null))?.querySelector(".expiry");
+  if (latest && target.value === typed) {
+    target.form.querySelector(".expiry").replaceChildren(...latest.childNodes);
+  }
 });
 
 // `maxlength` would count characters instead of bytes, and silently cut a pasted text.

@@ -41,6 +41,8 @@ FROM audit
 WHERE at >= :since AND at < :until AND (at, chain, number) < (:before_at, :chain, :number)
     AND (:actor = '' OR actor = :actor) AND (:command = '' OR command = :command)
     AND (:target = '' OR target = :target)
+    AND (:actor_part = '' OR lower(actor) LIKE lower(:actor_part) ESCAPE '!')
+    AND (:target_part = '' OR lower(target) LIKE lower(:target_part) ESCAPE '!')
 ORDER BY at DESC, chain DESC, number DESC LIMIT :limit;
 
 -- name: audit_rows_before

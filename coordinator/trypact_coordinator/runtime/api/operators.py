@@ -73,7 +73,15 @@ class Operators:
         self._audit = audit
 
     async def run_command(self, xid: str, command: OperatorCommand) -> Transaction:
-        """Execute an operator's command; its reason is added to the timeline."""
+        """Execute a command for a caller that needs only the resulting state."""
+        return await self.change(xid, command) or await self._initiators.get(xid)
+
+    async def change(self, xid: str, command: OperatorCommand) -> Transaction | None:
+        """Execute an operator's command, and add its reason to the timeline.
+
+        Returns None if the command has changed nothing, for example because another operator has
+        run it first.
+        """
         with contextlib.suppress(NothingToChange):
             async with self._audit.command(command.audit):
                 check_xid(xid)
@@ -90,7 +98,7 @@ class Operators:
                 elif isinstance(command, ResumeCommand):
                     command = replace(command, epoch=self._driver.epoch)
                 return await self._driver.request(xid, command)
-        return await self._initiators.get(xid)
+        return None
 
     async def _decide(self, xid: str, command: DecideCommand) -> Transaction:
         await self._repairer.inspect_if_in_doubt(xid)

@@ -1,12 +1,24 @@
 """The operator's command that changes the rate of a participant's calls."""
 
-from trypact_coordinator.audit import AuditEntry
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from trypact_coordinator.audit import NO_EFFECT, AuditEntry
 from trypact_coordinator.core.errors import UnknownParticipant
 from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.api.registration import Registration
 from trypact_coordinator.runtime.dispatch.rate_limits import RateLimits
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.participants.registry_exchange import RegistryExchange
+
+
+class RateChange(NamedTuple):
+    """The result of setting a rate."""
+
+    is_unchanged: bool
+    # All other coordinators have applied the rate in time.
+    is_confirmed: bool
 
 
 class Rates:
@@ -36,8 +48,8 @@ class Rates:
 
     async def set(
         self, participant: str, name: str, per_second: float | None, audit: AuditEntry | None = None
-    ) -> bool:
-        """Set a rate, and return whether all other coordinators have applied it in time.
+    ) -> RateChange:
+        """Set a rate, and wait until the other coordinators have applied it.
 
         Args:
             participant: whose calls are limited.
@@ -51,7 +63,12 @@ class Rates:
             await self._exchange.refresh()
             # A rate outlasts the removal of its participant, so that no deploy can end a pause.
             is_known = participant in self._registry.participants()
-            if not (is_known or self._limits.is_set(participant, name)):
+            previous = self._limits.override(participant, name)
+            if not is_known and previous is None:
                 raise UnknownParticipant(f"no participant {participant!r:.100} is registered")
+            if audit and previous == per_second:
+                audit = replace(audit, result=NO_EFFECT)
+            # Even an equal rate is stored, because another coordinator may just have changed it.
             await self._limits.save(participant, name, per_second, audit)
-        return await self._registration.wait_for_other_coordinators()
+        is_confirmed = await self._registration.wait_for_other_coordinators()
+        return RateChange(previous == per_second, is_confirmed)

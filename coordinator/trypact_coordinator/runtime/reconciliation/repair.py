@@ -361,11 +361,13 @@ class Repairer:
                     fences = tuple((branch_id, fence) for _, fence in rows)
                     await self._driver.request(xid, Inspected(fences, diverged=branch_id))
                 else:
-                    await self._driver.request(xid, PauseCommand(audit.actor, DIVERGED))
+                    with contextlib.suppress(NothingToChange):
+                        await self._driver.request(xid, PauseCommand(audit.actor, DIVERGED))
                 return Repaired(RepairOutcome.STUCK, f"{how}, which the participant has committed")
             case Ok():
                 if branch.state not in SETTLED and branch.stuck:
-                    await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
+                    with contextlib.suppress(NothingToChange):
+                        await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
                 elif branch.stuck and operation is last_operation(branch.role, tx.decision):
                     await self._driver.request(xid, Inspected((), replayed=branch_id))
                 return Repaired(RepairOutcome.REPAIRED)

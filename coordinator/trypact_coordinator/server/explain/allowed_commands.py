@@ -6,7 +6,7 @@ complete. A transaction in doubt has no Cancel, because a bulk command must not 
 evidence.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from trypact._command_line.durations import write_ms
@@ -31,9 +31,7 @@ from trypact_coordinator.core.polls import is_polled
 from trypact_coordinator.core.sentences import operation_name
 from trypact_coordinator.core.step import step
 from trypact_coordinator.core.transaction import (
-    CANCELLABLE,
     Branch,
-    BranchState,
     Decision,
     Transaction,
 )
@@ -45,10 +43,10 @@ from trypact_coordinator.server.explain.progress import (
     is_paused_by_loss,
 )
 from trypact_coordinator.server.explain.selection import WHOLE_TRANSACTIONS, Selection
+from trypact_coordinator.server.explain.undoing import awaits_payment, effect_of_cancel
 
 # The commands are tried only, so these are never written to a timeline.
 _UNRECORDED: dict[str, Any] = {"actor": "", "reason": ""}
-_HOLDS_RESERVATION = frozenset({BranchState.TRYING, BranchState.TRIED})
 _RESUME_FROZEN = admin_pb2.AllowedCommand(
     kind=admin_pb2.COMMAND_KIND_RESUME,
     effect="Continues from the last valid state, as after a restart: unanswered calls are sent "
@@ -62,17 +60,19 @@ def allowed_commands(
     policy: Policy,
     kind: int = 0,
     selection: Selection = WHOLE_TRANSACTIONS,
+    paused_limits: Sequence[str] = (),
 ) -> list[admin_pb2.AllowedCommand]:
     """Return the commands that would change the transaction, the most useful one first.
 
     With `kind`, only that CommandKind is tried. A retry and a skip are limited to `selection`.
+    `paused_limits` names the paused rate limits for which a Cancel would wait.
     """
     if tx.frozen:
         # Trying it could raise the error that has frozen the transaction.
         return [_RESUME_FROZEN] if kind in (0, _RESUME_FROZEN.kind) else []
     return [
         description
-        for command, description in _candidates(tx, selection)
+        for command, description in _candidates(tx, selection, paused_limits)
         if kind in (0, description.kind) and _is_accepted(tx, command, now, policy)
     ]
 
@@ -88,7 +88,9 @@ def _is_accepted(tx: Transaction, command: OperatorCommand, now: int, policy: Po
 _Candidate = tuple[OperatorCommand, admin_pb2.AllowedCommand]
 
 
-def _candidates(tx: Transaction, selection: Selection) -> Iterator[_Candidate]:
+def _candidates(
+    tx: Transaction, selection: Selection, paused_limits: Sequence[str]
+) -> Iterator[_Candidate]:
     """Yield the commands that have an effect if the core accepts them."""
     branches = selection.branches(tx)
     if tx.paused:
@@ -100,20 +102,22 @@ def _candidates(tx: Transaction, selection: Selection) -> Iterator[_Candidate]:
         yield _wake(tx, polled)
     if not (tx.decided or tx.is_in_doubt):
         yield _extend(tx)
-        yield _cancel(tx)
+        yield _cancel(tx, paused_limits)
         yield from _decisions_for_pivot(tx)
     skipped = selection.skipped(tx)
     for branch in branches:
         if branch.stuck or branch in skipped:
             yield _skip(tx, branch, is_selected=branch in skipped)
     if not tx.paused and selection.is_unfinished(tx):
-        yield (
-            PauseCommand(**_UNRECORDED),
-            admin_pb2.AllowedCommand(
-                kind=admin_pb2.COMMAND_KIND_PAUSE,
-                effect=f"No calls are made until the transaction is resumed.{deadline_note(tx)}",
-            ),
-        )
+        yield _pause(tx)
+
+
+def _pause(tx: Transaction) -> _Candidate:
+    effect = f"No calls are made until the transaction is resumed.{deadline_note(tx)}"
+    if awaits_payment(tx):
+        effect += " The buyer can still pay, even after a Cancel or the deadline."
+    description = admin_pb2.AllowedCommand(kind=admin_pb2.COMMAND_KIND_PAUSE, effect=effect)
+    return PauseCommand(**_UNRECORDED), description
 
 
 def _retry(tx: Transaction, branches: list[Branch], selection: Selection) -> _Candidate:
@@ -144,6 +148,7 @@ def _extend(tx: Transaction) -> _Candidate:
         kind=admin_pb2.COMMAND_KIND_EXTEND,
         effect=f"Moves the deadline, so that reservations are held for longer. The timeout is "
         f"{write_ms(current_ms)}, and can be at most {write_ms(most_ms)}{why}.",
+        timeout_ms_max=most_ms,
     )
     return ExtendCommand(**_UNRECORDED, timeout_ms=current_ms + 1), description
 
@@ -159,16 +164,10 @@ def _resume(tx: Transaction) -> _Candidate:
     return ResumeCommand(**_UNRECORDED), description
 
 
-def _cancel(tx: Transaction) -> _Candidate:
-    held = [
-        branch.spec.action
-        for branch in tx.branches
-        if branch.role in CANCELLABLE and branch.state in _HOLDS_RESERVATION
-    ]
-    released = ", ".join(held) or "none"
+def _cancel(tx: Transaction, paused_limits: Sequence[str]) -> _Candidate:
     description = admin_pb2.AllowedCommand(
         kind=admin_pb2.COMMAND_KIND_CANCEL,
-        effect=f"The decision is Cancel. Reservations that are released: {released}.",
+        effect=effect_of_cancel(tx, paused_limits),
         irreversible=True,
     )
     return DecideCommand(**_UNRECORDED, decision=Decision.CANCEL), description

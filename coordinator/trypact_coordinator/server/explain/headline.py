@@ -24,24 +24,28 @@ from trypact_coordinator.server.explain.progress import (
     is_paused_by_loss,
     next_delivery,
 )
-from trypact_coordinator.text import one_line
+from trypact_coordinator.server.explain.undoing import end_of_pause
+from trypact_coordinator.text import abridged, one_line
 
 
-def headline(tx: Transaction, blocking: Sequence[Branch], now: int = 0) -> str:
+def headline(
+    tx: Transaction, blocking: Sequence[Branch], now: int = 0, paused_limits: Sequence[str] = ()
+) -> str:
     """Return what happened to a transaction, or what it waits for.
 
     Args:
         tx: the transaction.
         blocking: its `blocking_branches`.
         now: the journal's time; by default the time at which the transaction was settled.
+        paused_limits: the names of the paused rate limits that its open branches have.
     """
-    text = _state(tx, blocking)
+    text = _state(tx, blocking, paused_limits)
     if now and blocking and blocking[0].pending and expires_at(tx) > now:
         return f"{text}; expires in {in_words(expires_at(tx) - now)}"
     return f"{text}; {next_delivery(tx, now or tx.settled_at)}" if tx.scheduled else text
 
 
-def _state(tx: Transaction, blocking: Sequence[Branch]) -> str:
+def _state(tx: Transaction, blocking: Sequence[Branch], paused_limits: Sequence[str]) -> str:
     if tx.frozen:
         return f"Frozen: {one_line(tx.frozen)}"
     if disagreement := dispute(tx):
@@ -51,7 +55,7 @@ def _state(tx: Transaction, blocking: Sequence[Branch]) -> str:
     if tx.state is State.CONFIRMED:
         return _confirmed(tx, blocking)
     if tx.decision is Decision.CANCEL:
-        return _cancelled(tx)
+        return _cancelled(tx, paused_limits)
     if tx.paused:
         return (
             "Paused after the journal lost history"
@@ -100,7 +104,7 @@ def _actions(branches: Sequence[Branch]) -> str:
     return branches[0].spec.action + (f" and {more} more" if more else "")
 
 
-def _cancelled(tx: Transaction) -> str:
+def _cancelled(tx: Transaction, paused_limits: Sequence[str]) -> str:
     reason = one_line(cancel_reason(tx))
     refused, failed = tx.branch(tx.refused_branch_id), tx.branch(tx.failed_branch_id)
     if refused:
@@ -111,5 +115,13 @@ def _cancelled(tx: Transaction) -> str:
         text = f"Cancelled {reason}"
     else:
         text = f"Cancelled: {reason}"
-    unfinished = [] if tx.settled else ["reservations are being released"]
-    return "; ".join([text, *unfinished, *(incomplete_branches(tx) if tx.settled else [])])
+    parts = [text]
+    if paid := abridged(branch.spec.id for branch in tx.completed_pending_tries):
+        parts.append(f"{paid} had succeeded before")
+    if tx.settled:
+        parts += incomplete_branches(tx)
+    elif until := end_of_pause(tx, paused_limits):
+        parts.append(f"its release or refund waits until {until}")
+    else:
+        parts.append("reservations are being released")
+    return "; ".join(parts)
