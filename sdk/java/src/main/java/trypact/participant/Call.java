@@ -267,7 +267,10 @@ public final class Call<P> {
   }
 
   String resultJson() throws IOException {
-    return resultJson != null ? resultJson : payloads.write(result);
+    if (resultJson != null) {
+      return resultJson;
+    }
+    return result == null ? "null" : payloads.write(result);
   }
 
   /** Sets the end of a tcc Try's reservation, before which the transaction is decided. */

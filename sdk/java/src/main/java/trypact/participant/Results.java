@@ -28,11 +28,13 @@ final class Results {
   static String encode(Call<?> call) throws IOException {
     CallRequest request = call.request;
     String result = call.resultJson();
-    rejectFalse(
-        Json.MAPPER.readTree(result),
-        request.is(TRY)
-            ? "to refuse, throw new Refuse(reason)"
-            : "to be called again, throw new RetryLater(delay)");
+    if (!result.equals("null")) {
+      rejectFalse(
+          Json.MAPPER.readTree(result),
+          request.is(TRY)
+              ? "to refuse, throw new Refuse(reason)"
+              : "to be called again, throw new RetryLater(delay)");
+    }
     if (call.isPending && !request.is(TRY) || request.is(CONFIRM) || request.is(CANCEL)) {
       return null; // The fence stores no result for them.
     }
