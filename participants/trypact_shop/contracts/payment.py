@@ -14,8 +14,8 @@ class CloseRequest(Checked):
     """Close the open payments of an order at the gateway."""
 
     order_id: Id
-    # A received payment that the order has refused, so that it does not prevent the cancellation.
-    refused_pay_id: int = 0
+    # Whether the delivery was refused. No payment can then help, so none prevents the cancellation.
+    is_undeliverable: bool = False
 
 
 @dataclass(frozen=True, slots=True)

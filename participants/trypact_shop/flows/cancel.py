@@ -1,6 +1,7 @@
 """A cancellation of an unpaid order: stock, coupons, coins and balance are given back.
 
-The payment is closed at the gateway first. If it has been paid, nothing is given back.
+The payment is closed at the gateway first. If it has been paid, nothing is given back, unless the
+delivery was refused.
 """
 
 from dataclasses import dataclass
@@ -28,7 +29,7 @@ class Cancel(Flow):
     coins_paid: int
     actor: str = ""
     # See `CloseRequest`.
-    refused_pay_id: int = 0
+    is_undeliverable: bool = False
 
     @property
     def key(self) -> str:
@@ -38,7 +39,7 @@ class Cancel(Flow):
         order_id, first = self.order_id, ["payment"]
         money_cents, coins = self.money_paid_cents, self.coins_paid
         end = order.EndRequest(order_id, self.reason, self.actor)
-        close = payment.CloseRequest(order_id, self.refused_pay_id)
+        close = payment.CloseRequest(order_id, self.is_undeliverable)
         branches = [
             tcc(order.CANCEL, end, id="order"),
             saga(payment.CLOSE, close, id="payment", after=["order"]),

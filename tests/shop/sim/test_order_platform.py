@@ -22,12 +22,15 @@ from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 from tests.shop.sim.actions import Purchase, open_page, pay_at, submit
 from tests.shop.sim.market import Market, rows
+from tests.support.marks import soak_except
 
 pytestmark = pytest.mark.long
 
 CREATED, RECEIVED = order_pb2.ORDER_STATUS_CREATED, order_pb2.ORDER_STATUS_RECEIVED
 # Two pieces of mobile data cost 60.00.
 DATA: dict[str, Any] = {"sku_id": 1012, "extra": "13800000001"}
+UNDELIVERABLE = DATA | {"extra": "13800000000"}
+UNKNOWN_NUMBER = "the phone number 13800000000 does not exist"
 
 
 def effects(market: Market) -> tuple[int, int, int]:
@@ -99,22 +102,43 @@ async def test_paid_order_is_forwarded_when_its_driver_dies_after_the_callback(
     assert ((await purchase.read()).status, effects(market)) == (RECEIVED, (0, 1, 1))
 
 
-async def test_refused_delivery_cancels_its_order_although_the_order_service_crashes(
-    market: Market,
+@pytest.mark.parametrize("service", soak_except(["order", "payment"], "order"))
+@pytest.mark.parametrize(
+    "action",
+    soak_except(["supplier.recharge", "payment.close", "balance.refund"], "supplier.recharge"),
+)
+async def test_refused_delivery_cancels_its_order_although_a_service_crashes_during_an_action(
+    market: Market, service: str, action: str
 ) -> None:
-    purchase = await market.buy(money_paid_cents=100, **DATA | {"extra": "13800000000"})
+    purchase = await market.buy(money_paid_cents=100, **UNDELIVERABLE)
     unused = await open_page(purchase, "wechat")
-    market.env.faults("supplier.recharge").delay(1)
+    market.env.faults(action).delay(1)
     await pay_at(purchase, await open_page(purchase))
     await asyncio.sleep(0.9)
 
-    market.processes["order"].crash()
+    market.processes[service].crash()
     await asyncio.sleep(5)
-    await market.start_process("order")
+    await market.start_process(service)
     await asyncio.sleep(15)
 
-    assert (await purchase.read()).cancel_reason == "the phone number 13800000000 does not exist"
+    assert (await purchase.read()).cancel_reason == UNKNOWN_NUMBER
     assert not await pay_at(purchase, unused)
+    assert (await market.settle(), effects(market)) == (["CANCELLED"], (0, 0, 0))
+
+
+async def test_refused_delivery_cancels_its_order_although_a_wrong_amount_has_arrived_too(
+    market: Market,
+) -> None:
+    purchase = await market.buy(money_paid_cents=100, **UNDELIVERABLE)
+    first, second = await open_page(purchase), await open_page(purchase, "wechat")
+    market.env.faults("supplier.recharge").delay(1)
+
+    await pay_at(purchase, first)
+    await asyncio.sleep(0.5)
+    assert await pay_at(purchase, second, "amount")
+    await asyncio.sleep(15)
+
+    assert (await purchase.read()).cancel_reason == UNKNOWN_NUMBER
     assert (await market.settle(), effects(market)) == (["CANCELLED"], (0, 0, 0))
 
 

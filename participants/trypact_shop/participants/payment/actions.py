@@ -50,12 +50,15 @@ class Close:
 
     def try_(self, call: Call[CloseRequest], connection: Connection) -> PendingType | None:
         """Request the closure; refuse if a payment has been received."""
-        order_id, refused_pay_id = call.request.order_id, call.request.refused_pay_id
+        order_id, is_undeliverable = call.request.order_id, call.request.is_undeliverable
         rows = payments.lock_of_order(connection, order_id)
-        payments.refuse_received(rows, refused_pay_id)
+        if not is_undeliverable:
+            payments.refuse_received(rows)
         if not any(row.status == Status.OPEN for row in rows):
             return None
-        return _request(connection, call, "close", order_id=order_id, refused_pay_id=refused_pay_id)
+        return _request(
+            connection, call, "close", order_id=order_id, is_undeliverable=is_undeliverable
+        )
 
     def cancel(self, call: Call[CloseRequest], connection: Connection) -> None:
         """Change nothing. The next payment of the order gets a new trade."""

@@ -93,7 +93,9 @@ class GatewayPublisher(TopicPublisher):
         self._gateways = gateways
         self.topics = {"close": self._close, "refund": self._refund}
 
-    async def _close(self, order_id: int, refused_pay_id: int = 0, **branch: str) -> PublishResult:
+    async def _close(
+        self, order_id: int, is_undeliverable: bool = False, **branch: str
+    ) -> PublishResult:
         """Close the open payments of an order."""
         for row in await in_thread(self._engine, payments.lock_of_order, order_id):
             if row.status == Status.OPEN:
@@ -106,7 +108,8 @@ class GatewayPublisher(TopicPublisher):
                     await in_thread(self._engine, payments.receive, receipt)
 
         def refuse_received(connection: Connection) -> None:
-            payments.refuse_received(payments.lock_of_order(connection, order_id), refused_pay_id)
+            if not is_undeliverable:
+                payments.refuse_received(payments.lock_of_order(connection, order_id))
 
         return await self._complete(branch, refuse_received)
 

@@ -154,10 +154,10 @@ def close(connection: Connection, pay_id: int) -> None:
         _change(connection, pay_id, status=Status.CLOSED)
 
 
-def refuse_received(rows: Iterable[Row[Any]], refused_pay_id: int) -> None:
+def refuse_received(rows: Iterable[Row[Any]]) -> None:
     """Raise Refuse if the money of a payment has been received, and `order.pay` is not decided."""
     for row in rows:
-        if row.status == Status.RECEIVED and row.pay_id != refused_pay_id:
+        if row.status == Status.RECEIVED:
             raise Refuse("paid", f"a payment of order {row.order_id} has been received")
 
 

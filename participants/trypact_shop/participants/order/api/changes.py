@@ -117,7 +117,7 @@ class OrderChanges:
         if refused is not None and refused.participant != "order":
             reason = (refused.text or refused.code)[: checks.TEXT_CHARACTERS_MAX]
             with callers.acting_for(callers.UNRESTRICTED):
-                await self.cancel(order_id, reason, refused_pay_id=pay_id)
+                await self.cancel(order_id, reason, is_undeliverable=True)
         return refused
 
     async def release_stock(self, order_id: int) -> bool:
@@ -131,8 +131,10 @@ class OrderChanges:
             return False
         return await flow.run(self._client) is None
 
-    async def cancel(self, order_id: int, reason: str, refused_pay_id: int = 0) -> Changed:
-        """Cancel an unpaid order; see `CloseRequest` for `refused_pay_id`."""
+    async def cancel(
+        self, order_id: int, reason: str, *, is_undeliverable: bool = False
+    ) -> Changed:
+        """Cancel an unpaid order; see `CloseRequest` for `is_undeliverable`."""
         checks.text("reason", reason)
         order = await self._get(order_id)
         if order.status == order_pb2.ORDER_STATUS_PENDING:
@@ -151,7 +153,7 @@ class OrderChanges:
             order.money_paid_cents,
             order.coins_paid,
             callers.current().actor,
-            refused_pay_id,
+            is_undeliverable,
         )
         order, refused = await self._run(flow)
         # A concurrent cancellation may have been first.
