@@ -13,7 +13,7 @@ from trypact_shop.participants import payment
 from trypact_shop.storefront.app import storefront as application
 from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Services
-from trypact_shop.storefront.sign_ins import SHOP
+from trypact_shop.storefront.sign_ins import AREAS, SHOP
 from trypact_shop.storefront.site import FOLDER
 
 from tests.shop.storefront_user import (
@@ -200,6 +200,22 @@ async def test_storefront_rejects_a_copied_cookie_when_its_sign_in_has_ended(
     user.post(path, name=user.name, password=PASSWORD)
 
     assert status() == 303
+
+
+def test_storefront_rejects_a_sign_in_in_the_cookie_of_another_role(
+    user: StorefrontUser, platform: StorefrontUser
+) -> None:
+    user.register()
+    _, office, of_platform = AREAS.values()
+    buyer_id, platform_id = (
+        user.http.cookies[SHOP.cookie],
+        platform.http.cookies[of_platform.cookie],
+    )
+
+    for area, sign_in_id in ((office, buyer_id), (of_platform, buyer_id), (office, platform_id)):
+        moved = {"cookie": f"{area.cookie}={sign_in_id}"}
+        response = user.http.get(area.home, headers=moved, follow_redirects=False)
+        assert response.headers.get("location", "").startswith("/sign-in"), area.name
 
 
 def test_shop_servers_reject_foreign_host_names(cluster: ShopCluster, storefront: str) -> None:

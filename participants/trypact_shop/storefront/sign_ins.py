@@ -113,8 +113,10 @@ class SignInCookies:
         self._sign_ins = SignIns()
 
     def user_of(self, request: Request, area: Area) -> User:
-        """Return the user of a browser in an area, or a guest."""
-        return self._sign_ins.user_of(request.cookies.get(area.cookie, ""))
+        """Return the user of a browser in an area; a guest unless its role may enter the area."""
+        # A user can copy the id of a sign-in into the cookie of another area.
+        user = self._sign_ins.user_of(request.cookies.get(area.cookie, ""))
+        return user if area in (SHOP, AREAS[user.role]) else User()
 
     def start(self, request: Request, response: Response, area: Area, user: User) -> None:
         """Replace the user of a browser in an area."""
