@@ -204,6 +204,24 @@ def test_browser_shows_the_cart_of_another_tab_before_it_places_the_order(
 
 
 @pytest.mark.soak
+def test_browser_offers_no_checkout_of_the_buyer_who_has_signed_in_in_another_tab(
+    cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
+) -> None:
+    names = []
+    for _ in range(2):
+        user.register()
+        user.pay_in(cluster)
+        user.post("/cart", sku_id=str(goods.sku_id), add="1")
+        names.append(user.name)
+    page = open_as(open_shop, user, "/checkout")
+    sign_in(page.context.new_page(), names[0])
+
+    page.get_by_label("Use the balance").click()
+
+    expect(page.get_by_role("status")).to_contain_text(f"You opened that form as {names[1]}")
+
+
+@pytest.mark.soak
 def test_browser_leaves_the_spent_code_of_wechat_after_a_wrong_amount(
     open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:

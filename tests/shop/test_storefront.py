@@ -433,7 +433,7 @@ def test_storefront_rejects_numbers_out_of_range(user: StorefrontUser, goods: Bu
     user.post("/cart", sku_id=str(goods.sku_id), add="9" * 15)
     assert "is too much. Enter at most" in user.page
     for order_id in ("9" * 16, "9" * 30, "x"):
-        assert f"There is no order {order_id}." in user.open(f"/orders/{order_id}")
+        assert f"There is no order {order_id} in" in user.open(f"/orders/{order_id}")
         assert user.status == 404
 
 

@@ -161,11 +161,15 @@ def test_tour_places_an_order_on_the_second_try_in_one_browser(tour: Tour, page:
 
 def test_tour_shows_that_an_order_without_a_second_try_has_expired(tour: Tour) -> None:
     order_without_balance(tour)
-    tour.buyer.get_by_role("link", name="Show your orders").click()
-    tour.buyer.get_by_role("link", name="Celadon cup").click()
+    tab = tour.buyer.context.new_page()
+    tab.goto("/orders")
+    tab.get_by_role("link", name="Celadon cup").click()
 
     expired = "The order has expired, because it was not confirmed in time"
-    expect(tour.buyer.locator("main")).to_contain_text(expired, timeout=2 * TIMEOUT_S * 1_000)
+    expect(tab.locator("main")).to_contain_text(expired, timeout=2 * TIMEOUT_S * 1_000)
+    tour.change("Start", "balance")
+    tour.buyer.get_by_role("button", name="Try again").dblclick()
+    expect(tour.buyer.locator("main")).to_contain_text(expired)
 
 
 def test_tour_completes_a_stuck_payment_without_an_operator(tour: Tour) -> None:

@@ -7,9 +7,11 @@ from typing import Any
 
 import httpx
 import pytest
-from trypact_shop.demo.cluster import ShopCluster
+from trypact_shop.demo.cluster import ShopCluster, wait_for
+from trypact_shop.runtime.process.endpoints import PAY_WITHIN_VARIABLE, RETURN_WITHIN_VARIABLE
 from trypact_shop.v1 import coupon_pb2, order_pb2
 
+from tests.shop.delivery import deliver
 from tests.shop.storefront_user import (
     PASSWORD,
     StorefrontUser,
@@ -18,6 +20,7 @@ from tests.shop.storefront_user import (
     register_seller,
 )
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
+from tests.support.shop.deployments import restarted
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
 
@@ -78,6 +81,25 @@ def test_sign_out_ends_the_sign_ins_of_a_seller_who_also_buys(seller: Storefront
     seller.click("Sign out")
 
     assert accounts(seller) == [""] * 3
+
+
+def test_tab_of_a_buyer_changes_nothing_for_the_buyer_who_has_signed_in_since(
+    user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    user.place_order(goods)
+    first = copy(user)
+    user.register()
+    tab = copy(first)
+
+    tab.post("/", sku_id=str(goods.sku_id))
+    assert tab.notice().startswith(f"You opened that form as {first.name}, so nothing was changed")
+    assert 'class="count"' not in user.open("/cart")
+    assert f"in the account of {user.name}." in tab.open(first.path)
+    (link,) = re.findall('href="([^"]*)">Sign in with another account', tab.page)
+    tab.open(link)
+    tab.click("Sign in", name=first.name, password=PASSWORD)
+    assert (tab.path, tab.status) == (first.path, 200)
 
 
 def test_double_click_runs_each_command_of_a_buyer_once_beside_the_tabs_of_the_staff(
@@ -147,24 +169,56 @@ def test_old_tabs_change_nothing_and_explain_why_when_the_order_has_ended(
     if ending == "cancelled":
         request.money_paid_cents = 0
     order = goods.submit(request)
-    (shop,), page = order.shops, f"/orders/{order.order_id}"
-    seller.post(page, action="cancel" if ending == "cancelled" else "refund")
+    done, other = ("cancel", "refund") if ending == "cancelled" else ("refund", "cancel")
+    seller.post(f"/orders/{order.order_id}", action=done)
+
+    assert_forms_are_rejected(cluster, seller, order, ending, other, "receive", "rate")
+
+
+@pytest.mark.soak
+def test_old_tabs_change_nothing_and_explain_why_when_a_timer_has_ended_the_order(
+    cluster: ShopCluster, seller: StorefrontUser, goods: Buyer
+) -> None:
+    buyer = {"buyer_user_id": seller.pay_in(cluster), "coupon_ids": []}
+    with restarted(cluster, "order", {PAY_WITHIN_VARIABLE: "1", RETURN_WITHIN_VARIABLE: "1"}):
+        unpaid = goods.submit_until_answered(goods.request(money_paid_cents=100, **buyer))
+        paid = goods.submit(goods.request(**buyer))
+        deliver(cluster, paid)
+        ends = [order_pb2.ORDER_STATUS_CANCELLED, order_pb2.ORDER_STATUS_COMPLETED]
+        wait_for(
+            "the orders have ended",
+            lambda: [read(cluster, each).status for each in (unpaid, paid)] == ends,
+            TIMEOUT,
+        )
+
+        assert_forms_are_rejected(cluster, seller, unpaid, "cancelled", "refund", "receive", "rate")
+        assert_forms_are_rejected(cluster, seller, paid, "completed", "refund", "cancel")
+
+
+def read(cluster: ShopCluster, order: order_pb2.Order) -> order_pb2.Order:
     query = order_pb2.GetOrderRequest(order_id=order.order_id)
-    ended = cluster.order.GetOrder(query, timeout=TIMEOUT)
+    return cluster.order.GetOrder(query, timeout=TIMEOUT).order
+
+
+def assert_forms_are_rejected(
+    cluster: ShopCluster, seller: StorefrontUser, order: order_pb2.Order, ending: str, *actions: str
+) -> None:
+    """These actions, and the forms that no ended order accepts, name the order's ending."""
+    ended, (shop,) = read(cluster, order), order.shops
     item = str(shop.items[0].order_id)
     fields = {"shop_order_id": str(shop.order_id), "item": item, "rated": item, "pieces": "1"}
     fields |= {"stars": "5", "reason": "damaged", "discount": "1", "shipping": "0"}
-    fields |= {"express_company": "SF", "parcel_number": "SF1", "version": str(ended.order.version)}
-    actions = ["refund" if ending == "cancelled" else "cancel"]
-    actions += ["refund_pieces", "receive", "rate", "return"]
-    forms = [*((page, each) for each in actions), ("/office/ship", ""), ("/office/prices", "")]
+    fields |= {"express_company": "SF", "parcel_number": "SF2", "version": str(ended.version)}
+    forms = [(f"/orders/{order.order_id}", each) for each in (*actions, "refund_pieces", "return")]
+    problems = {}
 
-    for path, action in forms:
+    for path, action in (*forms, ("/office/ship", ""), ("/office/prices", "")):
         seller.post(path, action=action, **fields)
-        expected = f"This step is not possible, because .*order .*is {ending}."
-        assert re.fullmatch(expected, seller.problem()), (path, action, seller.problem())
+        problems[action or path] = seller.problem()
 
-    assert cluster.order.GetOrder(query, timeout=TIMEOUT) == ended
+    expected = re.compile(f"This step is not possible, because .*order .*is {ending}.")
+    assert {form: text for form, text in problems.items() if not expected.fullmatch(text)} == {}
+    assert read(cluster, order) == ended
 
 
 def test_checkout_keeps_the_other_discounts_after_an_invalid_amount_and_all_after_a_reload(

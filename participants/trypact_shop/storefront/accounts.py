@@ -31,7 +31,7 @@ class Accounts:
 
     def routes(self) -> list[Route]:
         """Return the routes."""
-        page = partial(self._site.page, show=self._show, is_public=True)
+        page = partial(self._site.page, show=self._show, is_public=True, changes_account=True)
         return [
             page("/sign-in", act=self._sign_in),
             *(

@@ -85,7 +85,7 @@ class Orders(Pages):
             order = await self._find(visit, order_number(query["number"]))
             if order is not None:
                 return visit.redirect(f"/orders/{order.order_id}")
-            visit.problem = f"There is no order {query['number']}"
+            visit.problem = _no_order(visit, query["number"])
         deleted = "deleted" in query
         of_buyer = return_pb2.ListReturnsRequest(buyer_user_id=visit.user.user_id)
         spending, orders, goods, returned = await asyncio.gather(
@@ -113,8 +113,8 @@ class Orders(Pages):
     async def _show(self, visit: Visit) -> Response:
         order = await self._find(visit, visit.path_number("order_id"))
         if order is None:
-            details = f"There is no order {visit.request.path_params['order_id']}."
-            return await self._site.show_error(visit.request, 404, details)
+            details = _no_order(visit, visit.request.path_params["order_id"])
+            return await self._site.show_error(visit.request, 404, details, offers_sign_in=True)
         services, order_id = self._services, order.order_id
         changes, paid, movements, returned, goods, link = await asyncio.gather(
             services.order.ListOrderEvents(order_pb2.ListOrderEventsRequest(order_id=order_id)),
@@ -270,6 +270,11 @@ class Orders(Pages):
         trade = visit.request.query_params.get("out_trade_no", "")
         order_id = number(trade.partition("_")[0])
         return visit.redirect(f"/orders/{order_id}" if order_id > 0 else "/orders")
+
+
+def _no_order(visit: Visit, typed_number: str) -> str:
+    """Name the account that lacks an order, because another tab may have signed in to it."""
+    return f"There is no order {typed_number} in the account of {visit.user.name}."
 
 
 def _history(

@@ -158,6 +158,7 @@ class Site:
         act: Handler | None = None,
         *,
         is_public: bool = False,
+        changes_account: bool = False,
         counts_clicks: bool = False,
         accepts_expired: bool = False,
     ) -> Route:
@@ -168,10 +169,12 @@ class Site:
         page's forms. When it raises an error that the user can correct, `show` renders the page
         again with the problem and the values of the form. A double click runs a form once, unless
         `counts_clicks` or `is_public` is set. With `accepts_expired`, `act` needs no token if the
-        browser reports this site as the form's origin, and gets no values then.
+        browser reports this site as the form's origin, and gets no values then. A form never runs
+        for another account than the one that has opened it, unless `changes_account` is set.
         """
         if act is not None and not is_public and not counts_clicks:
             act = partial(self._act_once, act)
+        check_form = partial(self._check_form, is_public=is_public, changes_account=changes_account)
 
         async def run(visit: Visit, handler: Handler) -> Response:
             if not (is_public or visit.user.user_id):
@@ -186,7 +189,7 @@ class Site:
                 return self._replies.take(request) or await run(visit, show)
             is_accepted = accepts_expired and request.headers.get("sec-fetch-site") == "same-origin"
             try:
-                rejection = None if is_accepted else await self._check_form(visit, is_public)
+                rejection = None if is_accepted else await check_form(visit)
                 response = rejection or await run(visit, partial(_act_or_show, act, show))
             except AioRpcError as error:
                 response = await self.show_rpc_error(request, error)
@@ -194,11 +197,10 @@ class Site:
 
         return Route(path, serve, methods=["GET", "POST"] if act else ["GET"])
 
-    async def _check_form(self, visit: Visit, is_public: bool) -> Response | None:
-        """Read a form; return the response that rejects it, if any.
-
-        If another account has signed in to the same area since, the form never runs for it.
-        """
+    async def _check_form(
+        self, visit: Visit, *, is_public: bool, changes_account: bool
+    ) -> Response | None:
+        """Read a form; return the response that rejects it, if any."""
         request = visit.request
         if not (is_public or visit.user.user_id):
             return _to_sign_in(visit, "You are signed out, so nothing was changed.")
@@ -207,7 +209,8 @@ class Site:
         if name is None or not (name or is_public):
             expired = "The form has expired, so nothing was changed. Open its page again."
             return await self.show_error(request, 403, expired)
-        if is_public or name == visit.user.name:
+        has_guest = not (name and visit.user.user_id)
+        if has_guest or changes_account or name == visit.user.name:
             return None
         notice = f"You opened that form as {name}, so nothing was changed. Sign in again first."
         return _to_sign_in(visit, notice)
@@ -245,9 +248,12 @@ class Site:
                 context["open_work"] = await work.counts(self.services, visit.user.role)
         return await self._render(visit, template, status_code, **context)
 
-    async def show_error(self, request: Request, status_code: int, details: str) -> Response:
+    async def show_error(
+        self, request: Request, status_code: int, details: str, *, offers_sign_in: bool = False
+    ) -> Response:
         """Return a page that explains an error."""
-        context = {"details": details, "is_outage": status_code == 503}
+        is_outage = status_code == 503
+        context = {"details": details, "is_outage": is_outage, "offers_sign_in": offers_sign_in}
         return await self._render(self._visit(request), "error.html", status_code, **context)
 
     async def show_rpc_error(self, request: Request, error: Exception) -> Response:

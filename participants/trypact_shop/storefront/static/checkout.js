@@ -31,7 +31,14 @@ async function loadPrice() {
   save(address);
   const response = await fetch(address, { redirect: "manual", headers: { "X-Refresh": "yes" } }).catch(() => null);
   const page = new DOMParser().parseFromString(response?.ok ? await response.text() : "", "text/html");
-  if (page.getElementById(form.id)?.dataset.offer !== form.dataset.offer) {
+  const { buyer = form.dataset.buyer, offer } = page.getElementById(form.id)?.dataset ?? {};
+  if (buyer !== form.dataset.buyer) {
+    // A reload would offer the cart and the balance of another account. The server explains this.
+    form.append(Object.assign(document.createElement("input"), { type: "hidden", name: "update" }));
+    form.submit();
+    return false;
+  }
+  if (offer !== form.dataset.offer) {
     location.reload();
     return false;
   }
