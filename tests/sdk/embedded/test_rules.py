@@ -29,6 +29,7 @@ from trypact._client.routes import embedded_at
 from trypact._clock import now_us
 from trypact.contrib import flask
 from trypact.fence import SqlAlchemyFence
+from trypact.outbox import Outbox
 from trypact_coordinator import bootstrap
 from trypact_coordinator.core.errors import CannotListen
 from trypact_coordinator.embedded import coordinator as embedded
@@ -362,6 +363,25 @@ async def test_first_calls_stay_in_their_process_which_finishes_them_before_it_s
     assert {frozenset(site.books.releases_of(xid)) for xid in site.books.orders()} == {
         frozenset("1")
     }
+
+
+async def test_polls_stay_in_their_process(site: Site, tmp_path: Path) -> None:
+    # This provider knows no payment, so a poll of the other instance would find none.
+    elsewhere = Site(tmp_path / "elsewhere").books
+    fence = SqlAlchemyFence(site.books.engine)
+    _, payments = shop.participants(fence, Outbox(), elsewhere.provider)
+    async with site.worker() as pact, payments.serve(coordinator=site.own_address) as server:
+        await server.wait_registered()
+        for xid in "abcd":
+            assert await view(pact, "open", xid) == "unpaid"
+            site.books.pay(xid)
+            await view(pact, "webhook", xid)
+
+        await until(lambda: set(site.books.orders().values()) == {"paid"})
+
+    with elsewhere.provider.connect() as db:
+        assert db.scalar(text("SELECT count(*) FROM payments")) == 0
+    elsewhere.close()
 
 
 async def test_worker_refuses_to_start_beside_another_installation(
