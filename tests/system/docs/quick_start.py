@@ -14,8 +14,8 @@ from tests.support.servers.process import ServerProcess, free_port
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 README = sections("README.md")
-*SET_UP, ORDERS, RESPONSES, QUERIES, ROWS = ONE_PROCESS = README["Quick start"][:-5]
-EDIT, MOVE, *_ = SECOND_SERVICE = README["Quick start"][-5:]
+*SET_UP, ORDERS, RESPONSES, QUERIES, ROWS = ONE_PROCESS = README["Quick start"][:-6]
+EDIT, SERVER, SERVICES, *_ = SECOND_SERVICE = README["Quick start"][-6:]
 FIRST_ORDER, _, REFUSED_ORDER = ORDERS.text.splitlines()
 # The order service after the edit that the section "A second service" describes.
 EDITED_ORDERS = Block(
@@ -25,7 +25,7 @@ EDITED_ORDERS = Block(
     ),
 )
 _PROGRAMS = [block for block in SET_UP if block.language == "python"]
-TWO_SERVICES = [*_PROGRAMS, EDITED_ORDERS, MOVE, ORDERS, RESPONSES, QUERIES, ROWS]
+TWO_SERVICES = [*_PROGRAMS, EDITED_ORDERS, SERVER, SERVICES, ORDERS, RESPONSES, QUERIES, ROWS]
 
 
 class QuickStart:
