@@ -1,6 +1,7 @@
 """The programs and commands of the README and the tutorial run, and print the shown output."""
 
 import re
+from itertools import takewhile
 
 import pytest
 import trypact
@@ -27,6 +28,7 @@ pytestmark = [
     pytest.mark.timeout(300),
 ]
 
+TUTORIAL = sections("docs/tutorial.md")
 # Ends a participant when its fence has committed a number of calls, before it answers the last.
 EXIT_AFTER_CALLS = """
 import itertools, os
@@ -51,8 +53,18 @@ def without_times(output: str) -> list[str]:
     return re.sub(r"\d+ (ms|second|minute|attempt)s?", "N", " ".join(output.split())).split()
 
 
+def test_quick_start_and_tutorial_lead_to_a_paid_order(sandbox: Sandbox) -> None:
+    headings = takewhile(lambda heading: heading != "Lose a webhook", TUTORIAL)
+    tutorial = [block for heading in headings for block in TUTORIAL[heading]]
+
+    Reader(sandbox).follow([*ONE_PROCESS, Block("sh", "kill %uvicorn"), *tutorial])
+
+    assert sandbox.run("sqlite3 stock.db 'SELECT free, held FROM products'") == "98|0\n"
+
+
+@pytest.mark.soak
 def test_quick_start_and_tutorial_print_shown_output(sandbox: Sandbox) -> None:
-    tutorial = [block for blocks in sections("docs/tutorial.md").values() for block in blocks]
+    tutorial = [block for blocks in TUTORIAL.values() for block in blocks]
 
     Reader(sandbox).follow([*ONE_PROCESS, EDITED_ORDERS, *SECOND_SERVICE[1:], *tutorial])
 
