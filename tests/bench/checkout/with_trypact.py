@@ -77,7 +77,7 @@ def run_orders(
     # This module also runs with 0.9.0, which lacks the argument.
     embedded: dict[str, Any] = {"journal": journal} if journal else {}
     Trypact(app, participants=participants, coordinator=coordinator, **embedded)
-    # The application's own clients cannot choose among three fences for `store`.
+    # In 0.9.0, the application's own clients cannot choose among three fences for `store`.
     sync_client = SyncClient(coordinator, participant=orders)
     client = Client(coordinator, participant=orders)
 

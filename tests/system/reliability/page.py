@@ -18,7 +18,9 @@ _INTRODUCTION = """\
 
 Results of the fault injection test suites, written by `make reliability`. [Failure
 modes](explanation/protocol.md#failures) describes how each fault is handled, and [Kinds of
-tests](../CONTRIBUTING.md#kinds-of-tests) how to run a suite.
+tests](../CONTRIBUTING.md#kinds-of-tests) how to run a suite. The suites for clusters shorten the
+lease, so with [the default `--lease`](reference/configuration.md), a takeover that waits for the
+end of a lease takes longer by that difference.
 """
 
 
