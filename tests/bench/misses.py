@@ -1,4 +1,4 @@
-"""The reason for each missed budget. A test rejects a published page with any other miss."""
+"""The reason for each missed budget. A test rejects published results with any other miss."""
 
 import re
 
@@ -23,13 +23,6 @@ REASONS = {
         "about 55 times, and make 5,600 function calls. The coordinator with the participants' "
         "queues takes 38 % of that process's CPU, the view with `store` 24 %, the wallet's "
         "handlers 18 %, the stock 12 %, and the web server 7 %."
-    ),
-    r".*, (hot row, 64 clients|saga, 1 client): rate / 0\.8\.0": (
-        "Each part of the fence's cost serves a guarantee. With the SQL routines and without the "
-        "flush, 31 % of a call's CPU in PostgreSQL is the handler's own transaction, and 35 % is "
-        "the claim of the fence's row. The routine that ends the handler takes 14 %. The other "
-        "20 % are the cursor that rejects an early commit, the time limits and the check of the "
-        "fence's id."
     ),
     r".*: coordinator's Python calls / in": (
         "The journal writes through psycopg's public `execute`, which adds about 50 calls to each "

@@ -57,7 +57,7 @@ def _figures(table: Table) -> list[str]:
 
 def _verdicts(results: BenchmarkResults) -> list[str]:
     """Return the number of budgets with each verdict, and the missed budgets with their reasons."""
-    found = budgets(results)
+    found = budgets(results, with_releases=False)
     counts = Counter(one.verdict for one in found)
     summary = (
         f"Of the {len(found)} measured budgets, {counts['met']} are met, {counts['inconclusive']} "

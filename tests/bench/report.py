@@ -43,7 +43,7 @@ def main_tables(results: BenchmarkResults) -> Iterator[Table]:
     if results.coordinators:
         yield Table(coordinators.TITLE, coordinators.COLUMNS, results.coordinators)
     for found, table in (
-        (results.handlers, transfer_tables.ratios),
+        (results.ratios, transfer_tables.ratios),
         (results.baskets, _basket_table),
         (results.libraries, transfer_tables.libraries),
         (results.typescript, transfer_tables.typescript),
@@ -70,8 +70,6 @@ def _release_tables(results: BenchmarkResults) -> Iterator[Table]:
     """Return the comparisons with earlier releases, which the page leaves out."""
     for found, table in (
         (results.library_comparisons, transfer_tables.library_comparisons),
-        (results.refusals, transfer_tables.refusals),
-        (results.plain_handlers, transfer_tables.plain_handlers),
         (results.rates, _rate_table),
         (results.comparisons, _release_table),
     ):

@@ -360,13 +360,10 @@ class BenchmarkResults(msgspec.Struct):
     runs: dict[str, str] = {}
     sagas: list[Saga] = []
     transfers: list[Transfer] = []
-    handlers: list[Transfer] = []
     ratios: list[Ratio] = []
     libraries: list[LibraryTransfer] = []
     library_comparisons: list[LibraryComparison] = []
     typescript: list[LibraryTransfer] = []
-    refusals: list[ComparedTransfer] = []
-    plain_handlers: list[ComparedTransfer] = []
     blocks: list[CountedTransfer] = []
     block_ratios: list[Ratio] = []
     baskets: list[Basket] = []

@@ -1,4 +1,4 @@
-"""Measures each kind of handler in Python, and compares counters with statements."""
+"""Compares counters with the statements that they replace."""
 
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -7,7 +7,7 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from tests.bench.plan import Plan, Step, in_turns, median_turn
+from tests.bench.plan import Plan, Step, in_turns
 from tests.bench.processes import Processes
 from tests.bench.results import BenchmarkResults, Ratio, Transfer, TransferLoad
 from tests.bench.transfer.loads import COMPARED_LOADS, baseline, installed
@@ -31,10 +31,9 @@ def handlers(plan: Plan) -> Iterator[Step]:
                 system.prepare(load, plan.warm_up_seconds)
             for loads, seconds, rounds in groups:
                 turns = in_turns(loads, partial(system.turn, seconds=seconds), rounds)
-                results.handlers += map(median_turn, turns)
                 by_load = dict(zip(loads, turns, strict=True))
                 results.ratios += ratios(by_load)
-        return f"{len(results.handlers)} loads, all audited"
+        return f"{2 * len(concurrent)} loads, all audited"
 
     measured = sum(len(loads) * seconds * rounds for loads, seconds, rounds in groups)
     yield Step("handlers", len(concurrent) * plan.load_seconds + measured, run)

@@ -63,8 +63,9 @@ KINDS = [replace(USUAL, handler=name) for name in HANDLERS if name not in ("spri
 MAIN = [replace(load, clients=n) for n in (64, 1) for load in KINDS]
 # The loads of the case `handlers`. Each is next to its baseline, so that their turns are too.
 COMPARED_LOADS = [
-    *(load for load in KINDS if load.handler != "go"),
-    *(replace(USUAL, handler=name, database="mysql") for name in ("counter", "statement", "plain")),
+    replace(USUAL, handler=name, database=database)
+    for database in ("postgresql", "mysql")
+    for name in ("counter", "statement")
 ]
 # The loads of the case `blocks`.
 BLOCK_LOADS = [
@@ -81,10 +82,6 @@ LIBRARY_BANKS = [
 TYPESCRIPT_BANKS = [
     replace(USUAL, handler="typescript", database=database) for database in ("postgresql", "mysql")
 ]
-# The banks of the case `plain`.
-PLAIN_BANKS = [replace(USUAL, handler=handler) for handler in ("go", "spring", "plain")]
-# The banks of the case `refusals`.
-REFUSAL_BANKS = [replace(USUAL, handler=handler) for handler in ("go", "plain")]
 # The loads that also run with the code of the last release.
 RELEASE_LOADS = [
     replace(USUAL, database="mysql"),

@@ -33,11 +33,9 @@ def references(transfers: Sequence[Transfer]) -> Table:
 
 
 def ratios(results: BenchmarkResults) -> Table:
-    """Return a row for each load of the case `handlers`."""
-    found = {one.load: [f"{one.rate:.2f} x", f"{one.cpu:.2f} x"] for one in results.ratios}
-    rows = [[*_row(one)[:4], *found.get(one.load, ["-", "-"])] for one in results.handlers]
-    columns = [*_COSTS[:4], "rate / baseline", "CPU / baseline"]
-    return Table("Throughput by handler type", columns, rows)
+    """Return a row for each counter of the case `handlers`."""
+    rows = [[describe(one.load), f"{one.rate:.2f} x", f"{one.cpu:.2f} x"] for one in results.ratios]
+    return Table("Counters and statements", ["load", "rate / statement", "CPU / statement"], rows)
 
 
 def libraries(results: BenchmarkResults) -> Table:
@@ -75,49 +73,19 @@ def library_comparisons(results: BenchmarkResults) -> Table:
     return Table("Go and Java, compared with the last release", columns, rows)
 
 
-def refusals(results: BenchmarkResults) -> Table:
-    """Return a row for each load of the case `refusals`."""
-    rows = [
-        [
-            title(one.now.load),
-            *(f"{each.rate:,.0f}" for each in (one.released, one.now)),
-            f"{one.ratio:.2f} x",
-        ]
-        for one in results.refusals
-    ]
-    return Table("Refusals", ["handler", "0.7.0", "now", "now / 0.7.0"], rows)
-
-
-def plain_handlers(results: BenchmarkResults) -> Table:
-    """Return a row for each load of the case `plain`."""
-    rows = [
-        [
-            title(one.now.load),
-            describe(one.now.load),
-            *(f"{each.rate:,.0f}" for each in (one.released, one.now)),
-            f"{one.ratio:.2f} x",
-        ]
-        for one in results.plain_handlers
-    ]
-    columns = ["handler", "load", "0.8.0", "now", "now / 0.8.0"]
-    return Table("Hot rows and lone sagas", columns, rows)
-
-
 def interactive_blocks(results: BenchmarkResults) -> Table:
     """Return a row for each load of the case `blocks`."""
-    found = {one.load: f"{one.rate:.2f} x" for one in results.block_ratios}
+    found = {one.load: [f"{one.rate:.2f} x", f"{one.cpu:.2f} x"] for one in results.block_ratios}
     rows = [
         [
             title(one.transfer.load),
-            f"{one.transfer.rate:,.0f}",
-            found.get(one.transfer.load, "-"),
+            *found.get(one.transfer.load, ["-", "-"]),
             str(one.requests),
             str(one.statements),
-            *(f"{one.transfer.cpu_ms[name]:.2f}" for name in PROCESSES),
         ]
         for one in results.blocks
     ]
-    columns = ["handler", "per second", "rate / one-shot", "requests", "statements", *PROCESSES]
+    columns = ["handler", "rate / one-shot", "CPU / one-shot", "requests", "statements"]
     return Table("Interactive transactions", columns, rows)
 
 
