@@ -40,7 +40,9 @@ _QUERIES = {
         ("mysql", "mariadb"),
         "SELECT 1 FROM information_schema.columns"
         " WHERE table_schema = database() AND column_name = 'not_after' LIMIT 1",
-        "SELECT sha2(concat_ws(' ', hex(@@hostname), @@port, hex(database())), 256)",
+        # The random id of the newest term. A server's name would not do: containers can share one,
+        # and the nodes of one cluster have several. Without a journal, the query fails.
+        "SELECT max(sha2(id, 256)) FROM coordinators WHERE epoch = {epoch}",
     ),
 }
 
@@ -60,14 +62,18 @@ async def place_beside_fence(url: str) -> Place | None:
     """
     kind = database_of(url)
     queries = _QUERIES[kind]
+    query = queries.place
     if kind == "sqlite":
         fences, place = await asyncio.to_thread(_read_file, url, queries)
     else:
         database = PostgresDatabase(url) if kind == "postgres" else MysqlDatabase(url)
         async with database.connected("trypact database check") as connection:
             fences = await connection.run(queries.fences.encode())
-            place = await connection.run(queries.place.encode()) if fences else ()
-    return Place(queries.dialects, queries.place, place[0][0]) if fences else None
+            if fences and kind == "mysql":
+                ((epoch,),) = await connection.run(b"SELECT max(epoch) FROM coordinators")
+                query = query.format(epoch=epoch or 0)
+            place = await connection.run(query.encode()) if fences else ()
+    return Place(queries.dialects, query, place[0][0]) if fences and place[0][0] else None
 
 
 def _read_file(url: str, queries: _Queries) -> list[Sequence[Any]]:

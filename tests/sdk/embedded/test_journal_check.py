@@ -61,6 +61,13 @@ def other_spelling(url: str, tmp_path: Path) -> str:
     return url.replace(str(tmp_path), f"{tmp_path}/link")
 
 
+def execute_in(url: str, sql: str) -> None:
+    engine = shop.engine_of(url)
+    with engine.begin() as db:
+        shop.run(db, sql)
+    engine.dispose()
+
+
 def worker(site: Site, journal: str, fence: Any, *created: SqlAlchemyFence, **options: Any) -> Any:
     """Its startup creates the tables of these fences, so the journal finds an empty database."""
 
@@ -95,13 +102,37 @@ async def test_worker_refuses_a_journal_in_another_schema_of_its_database(
 ) -> None:
     fence = fence_at(postgres_url)
     fence.create_tables()
-    with fence.database.engine.begin() as db:
-        shop.run(db, "CREATE SCHEMA journal")
+    execute_in(postgres_url, "CREATE SCHEMA journal")
     journal = f"{postgres_url}?options=-csearch_path%3Djournal"
 
     with pytest.raises(errors.InvalidRequest, match=REFUSAL):
         async with worker(site, journal, ExternalFence(fence)):
             pass
+
+
+@pytest.mark.soak
+@pytest.mark.mariadb
+async def test_worker_refuses_a_journal_on_another_galera_node_of_its_database(
+    site: Site, galera_url: tuple[str, ...], fence_at
+) -> None:
+    fence = fence_at(galera_url[1])
+
+    with pytest.raises(errors.InvalidRequest, match=REFUSAL):
+        async with worker(site, galera_url[0], fence, fence):
+            pass
+
+
+async def test_worker_accepts_a_participant_in_an_earlier_copy_of_the_journals_database(
+    site: Site, mariadb_server, mariadb_url: str, fence_at, request: pytest.FixtureRequest
+) -> None:
+    copy = mariadb_server.create_database()
+    request.addfinalizer(lambda: mariadb_server.drop_database(copy))
+    fence, original = fence_at(copy), make_url(mariadb_url).database
+    async with worker(site, mariadb_url, fence, fence, fence_at(mariadb_url)):
+        execute_in(copy, f"CREATE TABLE coordinators AS SELECT * FROM {original}.coordinators")
+
+    async with worker(site, mariadb_url, fence) as pact:
+        await pact.client.ping()
 
 
 async def test_coordinator_stops_when_a_later_migration_adds_the_fence_beside_its_journal(
@@ -147,5 +178,8 @@ def test_each_sql_fence_recognises_the_journals_database(
     with closing(open_store(name, request, tmp_path, remember)) as store:
         fence = store.asynchronous if name in ASYNC else store.fence
         check = journal_check._Check(urls[-1], [trypact.Participant("shop", fence=fence)])
+        if urls[-1].startswith("mysql"):
+            # A journal cannot be created beside other tables.
+            execute_in(urls[-1], "CREATE TABLE coordinators AS SELECT 1 AS epoch, 'term' AS id")
 
         assert "participant shop" in asyncio.run(check.find_problem())
