@@ -36,3 +36,16 @@ func TestOnlyTheStatus429IsARateLimit(t *testing.T) {
 		}
 	}
 }
+
+func TestRejectionsOfVitessNameIt(t *testing.T) {
+	for _, message := range []string{
+		"CALL is not supported for sharded keyspace",
+		"vttablet: rpc error: code = Unimplemented desc = Multi-Resultset not supported in stored procedure",
+		"vttablet: rpc error: code = Unknown desc = PROCEDURE vt_bank.trypact_require does not exist (errno 1305)",
+	} {
+		err := unusableRoutines(errors.New(message))
+		if failureCode(err) != "outdated_routines" || !errors.As(err, new(vitessError)) {
+			t.Errorf("%q becomes %v", message, err)
+		}
+	}
+}

@@ -9,17 +9,22 @@ import java.sql.Savepoint;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
+import java.util.regex.Pattern;
 import trypact.internal.Payloads;
 
 /** Calls the fence's routines, and keeps business code inside of their local transaction. */
 public final class Routines {
   // The oldest version of the routines with which all features of this library work.
   public static final String VERSION = "8";
+  // Vitess rejects a CALL on shards and a routine's result, and its gateway installs no routine.
+  private static final Pattern VITESS_REJECTION =
+      Pattern.compile(
+          "CALL is not supported for sharded|Multi-Resultset not supported|vttablet: .*errno 1305");
 
   @SuppressWarnings("serial")
   public static final class Outdated extends SQLException {
-    Outdated(SQLException cause) {
-      super("the routines are missing or outdated; see `trypact fence sql`", cause);
+    Outdated(String problem, SQLException cause) {
+      super("the routines " + problem, cause);
     }
   }
 
@@ -45,9 +50,19 @@ public final class Routines {
         answer = rows.getString(1);
       }
     } catch (SQLException error) {
-      throw Failures.isMissing(error) ? new Outdated(error) : error;
+      throw withRemedy(error);
     }
     return CharacterSets.withReason(connection, name, answer);
+  }
+
+  static SQLException withRemedy(SQLException error) {
+    if (VITESS_REJECTION.matcher(String.valueOf(error.getMessage())).find()) {
+      return new Outdated(
+          "cannot run on Vitess; use the Python SDK, or a database without Vitess", error);
+    }
+    return Failures.isMissing(error)
+        ? new Outdated("are missing or outdated; see `trypact fence sql`", error)
+        : error;
   }
 
   /** Writes an event whose payload is JSON. */

@@ -3,6 +3,7 @@ package trypact.internal.jdbc;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
@@ -13,6 +14,7 @@ import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse.BodyHandlers;
+import java.sql.SQLException;
 import java.util.List;
 import org.junit.jupiter.api.Test;
 import org.springframework.http.HttpStatusCode;
@@ -82,5 +84,18 @@ class FailuresTest {
       }
     }
     assertFalse(Failures.hasStatus429(new ProviderException(null)));
+  }
+
+  @Test
+  void rejectionsOfVitessNameIt() {
+    for (String message :
+        List.of(
+            "CALL is not supported for sharded keyspace",
+            "vttablet: rpc error: Multi-Resultset not supported in stored procedure",
+            "vttablet: rpc error: PROCEDURE vt_bank.trypact_require does not exist (errno 1305)")) {
+      SQLException error = Routines.withRemedy(new SQLException(message));
+      assertTrue(Failures.lacksRoutines(error));
+      assertTrue(error.getMessage().contains("cannot run on Vitess"));
+    }
   }
 }
