@@ -18,7 +18,10 @@ INTERNAL = {
         "run_and_complete runs_local_commits schemas skip store"
     ),
     "Inbox": "finish other_groups store_unreadable stored take_as_running",
-    "Outbox": "count_dead count_skipped events keys now oldest_age statements subscribe tables",
+    "Outbox": (
+        "count_dead count_skipped events keys now oldest_age require_unsharded statements "
+        "subscribe tables"
+    ),
     "OutgoingCall": "track",
     "Participant": "handler_context runner",
     "Relay": "publish_batch",

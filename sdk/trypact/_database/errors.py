@@ -38,6 +38,14 @@ _LOCK_WAITS = _LOCK_TIMEOUTS | {"40P01", 1213, "SQLITE_BUSY"}
 # query (1317).
 _LOST_STATES = ("08", "25P04", "57P")
 _LOST_NUMBERS = frozenset({1053, 1317, 1927, 2006, 2013, 2055})
+# Vitess reports a failover, a resharding and an unreachable shard as "unknown error".
+_UNKNOWN_ERROR, _SHUTDOWN = 1105, 1053
+_SHARD_OUTAGE = re.compile(
+    r"no healthy tablet|primary is not serving|no available tablet|is being resharded|tx engine can"
+    r"|shard is missing after|buffer (is )?full|enforce denied tables|not allowed in state"
+    r"|(wrong|invalid) tablet type|code = Unavailable|VT(09032|1400\d|15001)"
+)
+_SERVER_GONE = frozenset({_SHUTDOWN, 2002, 2003})
 _NOWAIT = re.compile(r"\bNOWAIT\b", re.IGNORECASE)
 # Unique, check and exclusion constraints.
 _VIOLATIONS = frozenset(
@@ -182,7 +190,10 @@ def _has_code(error: Exception, codes: frozenset[object]) -> bool:
 def is_outage(error: Exception) -> bool:
     """Whether a connection of SQLAlchemy could not be opened, is lost, or is read-only."""
     is_lost = getattr(error, "connection_invalidated", False)
-    return is_lost or isinstance(error, FenceUnavailable) or is_read_only(error)
+    if is_lost or isinstance(error, FenceUnavailable):
+        return True
+    # The connection to Vitess outlasts a shard, whose tablet passes on its own client's errors.
+    return is_read_only(error) or _has_code(error, _SERVER_GONE)
 
 
 def causes(error: BaseException) -> Iterator[Exception]:
@@ -226,7 +237,8 @@ def error_code(error: Exception) -> str | int:
             return str(details.get("codeName", "WriteError"))
         return ""
     if original.args and isinstance(number := original.args[0], int) and number:
-        return number
+        is_outage = number == _UNKNOWN_ERROR and _SHARD_OUTAGE.search(str(original))
+        return _SHUTDOWN if is_outage else number
     names = ("sqlstate", "pgcode", "sqlite_errorname")
     return next(filter(None, (getattr(original, name, None) for name in names)), "")
 

@@ -12,12 +12,14 @@ cannot prepare them. vtgate runs all statements of this module without a shard, 
 an outage, and add no shard to a transaction.
 """
 
+import json
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from trypact._database.errors import error_code, is_transient
+from trypact._database.queries import Result
 
 # Assignments for SET. Both can be repeated, because a handler may also publish events.
 ATOMIC_MODE = (
@@ -46,6 +48,12 @@ def is_vitess(connection: Any, send: Callable[[str], object]) -> bool:
                 _by_server[server] = known
         _by_connection[connection] = known = bool(known)
     return known
+
+
+def is_sharded(table: str, send: Callable[[str], Result]) -> bool:
+    """Return whether Vitess routes a table, whose name is quoted, to a sharded keyspace."""
+    ((plan,),) = send(f"VEXPLAIN PLAN SELECT 1 FROM {table}").rows  # noqa: S608
+    return bool(json.loads(plan)["Keyspace"]["Sharded"])
 
 
 def _server_of(connection: Any) -> object:
