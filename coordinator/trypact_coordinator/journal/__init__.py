@@ -35,6 +35,10 @@ def open_journal(url: str, *, moved: bool = False, exclusive: bool = False) -> J
         from trypact_coordinator.journal.postgres.journal import PostgresJournal
 
         return PostgresJournal(url, moved=moved, exclusive=exclusive)
+    if urls.is_vitess(url):
+        from trypact_coordinator.journal.mysql.vitess.journal import VitessJournal
+
+        return VitessJournal(url, moved=moved, exclusive=exclusive)
     from trypact_coordinator.journal.mysql.journal import MysqlJournal
 
     return MysqlJournal(url, moved=moved, exclusive=exclusive)

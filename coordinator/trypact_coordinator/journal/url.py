@@ -19,6 +19,7 @@ _DATABASES = {
     "postgres://": "postgres",
     "mysql://": "mysql",
     "mariadb://": "mysql",
+    "vitess://": "mysql",
 }
 
 
@@ -34,6 +35,11 @@ def database_of(url: str, allowed: str = PERSISTENT_URLS) -> str:
 def is_clustered(url: str) -> bool:
     """Return whether several coordinators can share the journal at a URL."""
     return url.startswith(tuple(_DATABASES)) and database_of(url) != "sqlite"
+
+
+def is_vitess(url: str) -> bool:
+    """Return whether a URL names a keyspace of Vitess, which holds a journal for MySQL."""
+    return url.startswith("vitess://")
 
 
 def sqlite_path(url: str) -> Path:

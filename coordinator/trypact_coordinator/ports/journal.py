@@ -120,7 +120,7 @@ class Journal(Protocol):
         ...
 
     async def append(self, batch: Sequence[Write]) -> AppendResult:
-        """Write a batch in one commit; return a status for each record.
+        """Write a batch, each record atomically; return a status for each record.
 
         An xid occurs at most once in a batch, and never in two concurrent batches. APPLIED records
         survive a crash of the coordinator. If the reply to a commit is lost, the same

@@ -12,7 +12,7 @@ _SCHEME = re.compile(r"([\w+.-]+://)?")
 # These name a file, in whose path "@" has no meaning.
 _FILE = re.compile(r"(sqlite[\w+]*|unix):///|(unix|unix-abstract|embedded):(?!//)|/(?!/)")
 # With other schemes, a user without a password may be a token.
-_DATABASE_SCHEMES = ("postgres", "mysql", "mariadb")
+_DATABASE_SCHEMES = ("postgres", "mysql", "mariadb", "vitess")
 # A parameter of a URL or of libpq, up to its value.
 _SECRET_PARAMETER = re.compile(
     r"(pass|pwd|secret|token|key|credential|sig|jaas)[\w.-]*\s*=", re.IGNORECASE

@@ -151,6 +151,12 @@ class VitessCluster:
         self._appoint_primary(shard)
         self.wait_for(shard)
 
+    def remove_shard(self, shard: Shard) -> None:
+        """Stop the servers of a shard that a resharding has replaced."""
+        for tablet in filter(None, (shard.primary, shard.replica)):
+            tablet.process.kill()
+            tablet.mysql.kill()
+
     def set_vschema(self, keyspace: str, vschema: Mapping[str, Any]) -> None:
         """Replace the VSchema of a keyspace. vtgate reads it a moment later."""
         self.control("ApplyVSchema", f"--vschema={json.dumps(vschema)}", keyspace)

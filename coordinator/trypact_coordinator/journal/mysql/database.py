@@ -4,12 +4,13 @@ import asyncio
 import ssl
 import time
 from collections.abc import Iterator, Mapping
+from typing import ClassVar
 
 import asyncmy
 from asyncmy.constants.CLIENT import FOUND_ROWS
 from asyncmy.errors import MySQLError
 
-from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.core.errors import JournalUnavailable, StatementRejected
 from trypact_coordinator.journal.clustered.database import (
     CONNECT_TIMEOUT_S,
     Connection,
@@ -27,6 +28,7 @@ from trypact_coordinator.journal.mysql.connection import (
 from trypact_coordinator.journal.mysql.oceanbase import OceanBaseConnection, is_oceanbase
 from trypact_coordinator.journal.mysql.url import parse_url
 from trypact_coordinator.journal.schema import load_queries
+from trypact_coordinator.journal.url import is_vitess
 
 SQL = {name: query.encode() for name, query in load_queries("mysql").items()}
 SQL["renew"] = SQL["save_heartbeat"] + b";" + SQL["read_members"]
@@ -37,7 +39,7 @@ _NO_DATABASE, _NO_TABLE = 1049, 1146
 _NO_FREE_CONNECTION = (1040, 1203, 1226)
 
 # The server's defaults must not change the meaning of a query. Each is set if the server has it.
-_SESSION = {
+SESSION = {
     "sql_mode": "'ANSI_QUOTES,STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'",
     # The driver does not see a change by `init_connect`.
     "autocommit": 1,
@@ -60,7 +62,7 @@ _SESSION = {
     "wsrep_dirty_reads": 0,
 }
 _VARIABLES = [
-    *_SESSION,
+    *SESSION,
     *("version", "hostname", "port", "server_id", "server_uuid", "read_only", "wsrep_on"),
     *("max_allowed_packet", "innodb_flush_log_at_trx_commit", "log_bin", "sync_binlog"),
     "wsrep_provider_options",
@@ -76,6 +78,7 @@ class MysqlDatabase(Database):
 
     kind, product, sql = "mysql", "MySQL", SQL
     read_only = b"SET SESSION TRANSACTION READ ONLY"
+    _session: ClassVar[Mapping[str, object]] = SESSION
 
     def __init__(self, url: str, *, writable: bool = True) -> None:
         super().__init__(url, writable=writable)
@@ -126,7 +129,7 @@ class MysqlDatabase(Database):
                 f"{host} is not a Galera node, so the URL must have a single host. Use an address "
                 "that follows the primary, such as that of a proxy"
             )
-        settings = ", ".join(f"{n} = {value}" for n, value in _SESSION.items() if n in variables)
+        settings = ", ".join(f"{n} = {v}" for n, v in self._session.items() if n in variables)
         await connection.run(
             f"SET NAMES utf8mb4 COLLATE {connection.collation}; SET {settings}; "
             "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED".encode()
@@ -153,15 +156,15 @@ class MysqlDatabase(Database):
 
     async def _open(self, host: str, application_name: str) -> MysqlConnection:
         """Connect to one host, and note which statements its server is executing."""
-        driver = await self._log_in(host, application_name)
-        connection = MysqlConnection(driver, self, host)
+        connection = await self._wrap(await self._log_in(host, application_name), host)
         async with connection.closed_on_error():
-            if await is_oceanbase(connection):
-                connection = OceanBaseConnection(driver, self, host)
-        async with connection.closed_on_error():
-            _, variables, status, active = await connection.results(
-                SQL["describe_server"], {"variables": _VARIABLES}
-            )
+            try:
+                _, variables, status, active = await connection.results(
+                    self.sql["describe_server"], {"variables": _VARIABLES}
+                )
+            except StatementRejected:
+                await self._require_scheme(host)
+                raise
             connection.variables = found = dict((*variables, *status))
             if connection.is_galera and not _has_quorum(found):
                 why = f"{host} is not part of the primary component of its Galera cluster"
@@ -174,6 +177,26 @@ class MysqlDatabase(Database):
         self._on_activity(connection.server, [row[1:] for row in active])
         self._connections.add(connection)
         return connection
+
+    async def _wrap(self, driver: asyncmy.Connection, host: str) -> MysqlConnection:
+        """Return the connection for the driver's kind of server."""
+        connection = MysqlConnection(driver, self, host)
+        async with connection.closed_on_error():
+            if await is_oceanbase(connection):
+                return OceanBaseConnection(driver, self, host)
+        return connection
+
+    async def _require_scheme(self, host: str) -> None:
+        """Raise JournalUnavailable if a rejection has this cause. Vitess can show any version."""
+        driver = await self._log_in(host, "trypact check")
+        async with MysqlConnection(driver, self, host) as connection:
+            try:
+                await connection.run(b"SELECT @@transaction_mode")
+                server, scheme = "is Vitess", "vitess://"
+            except StatementRejected:
+                server, scheme = "is not Vitess", "mysql://"
+        if is_vitess(self.url) != is_vitess(scheme):
+            raise JournalUnavailable(f"{host} {server}, so the URL must begin with {scheme}")
 
     async def _log_in(self, host: str, application_name: str) -> asyncmy.Connection:
         name, port = self._url.hosts[host]

@@ -13,10 +13,17 @@ from trypact_coordinator.journal.clustered.maintenance import (
 )
 from trypact_coordinator.journal.mysql.database import MysqlDatabase
 from trypact_coordinator.journal.mysql.lock import locked
+from trypact_coordinator.journal.mysql.vitess.database import VitessDatabase
 from trypact_coordinator.journal.row import Header, StoredRow, from_text_columns, with_text_columns
+from trypact_coordinator.journal.url import is_vitess
 
 # A migration that waits for a table also blocks the writes of coordinators.
 _TABLE_LOCK_TIMEOUT = b"SET lock_wait_timeout = 2"
+
+
+def database_at(url: str, *, writable: bool = True) -> MysqlDatabase:
+    """Return the database for a URL of MySQL or of Vitess."""
+    return (VitessDatabase if is_vitess(url) else MysqlDatabase)(url, writable=writable)
 
 
 async def migrate(url: str) -> schema.MigrationResult:
@@ -24,7 +31,7 @@ async def migrate(url: str) -> schema.MigrationResult:
 
     Coordinators can run meanwhile if all missing migrations are additive.
     """
-    database = MysqlDatabase(url)
+    database = database_at(url)
     async with database.connected("trypact journal migrate", _TABLE_LOCK_TIMEOUT) as connection:
         version = await connection.run_steps(schema.find_version(database.location))
         exclusive = schema.upgrade_from("mysql", version).needs_stop
@@ -35,7 +42,7 @@ async def migrate(url: str) -> schema.MigrationResult:
 
 def read(url: str) -> AsyncGenerator[Header | StoredRow]:
     """Return a generator of the header and then every row. The server may be a replica."""
-    return read_rows(MysqlDatabase(url, writable=False), from_text_columns)
+    return read_rows(database_at(url, writable=False), from_text_columns)
 
 
 class MysqlSession(DatabaseSession):
@@ -51,5 +58,5 @@ class MysqlSession(DatabaseSession):
 @asynccontextmanager
 async def session(url: str) -> AsyncIterator[DatabaseSession]:
     """Open a session that commits at the end of the block."""
-    async with in_transaction(MysqlDatabase(url)) as connection:
+    async with in_transaction(database_at(url)) as connection:
         yield MysqlSession(connection)

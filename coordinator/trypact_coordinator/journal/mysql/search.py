@@ -38,8 +38,8 @@ class GroupSearch:
         self._read = read
         self._where = where
 
-    async def page_query(self, parameters: dict[str, Any]) -> str:
-        """Return the query for a page, and add its further parameters."""
+    async def page_query(self, parameters: dict[str, Any], query: str = "find") -> str:
+        """Return a named query for a page, and add its further parameters."""
         names = await self._names_in_groups()
         phases = [_IN_FLIGHT]
         if names is None:
@@ -53,7 +53,7 @@ class GroupSearch:
             for index, condition in ranges
         )
         source = f"({union}) AS found"
-        return self._sql["find"].format(source=source, index_condition="true", conditions="true")
+        return self._sql[query].format(source=source, index_condition="true", conditions="true")
 
     async def _names_in_groups(self) -> list[tuple[str, str]] | None:
         """Return the condition of each matching group with each name; None if they are too many."""

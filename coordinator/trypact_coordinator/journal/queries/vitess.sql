@@ -1,0 +1,150 @@
+-- The queries that replace those of MySQL on Vitess, and further ones; see mysql/vitess.
+-- No query may need one snapshot of a table with an xid and of a table without one. A union of
+-- `transactions` and `outcomes` must be one route, or it could miss a row that is being pruned.
+
+-- name: write_lease
+-- It must be the first statement, so that its shard commits first.
+UPDATE coordinators SET writes = %(number)s
+WHERE epoch = %(lease_epoch)s AND writes >= %(acknowledged)s AND writes < %(number)s;
+SELECT (SELECT 1 UNION ALL SELECT 1 FROM DUAL WHERE row_count() = 0);
+
+-- name: wait_for_locks
+SET innodb_lock_wait_timeout = 10;
+
+-- name: commit_in_two_phases
+SET transaction_mode = 'twopc';
+
+-- name: describe_server
+-- The sessions of MySQL belong to no client, so a statement counts as active while Vitess replies.
+SET transaction_mode = 'multi', sql_select_limit = DEFAULT;
+SHOW VARIABLES WHERE Variable_name IN (%(variables)s);
+SELECT 1, 1 FROM DUAL WHERE false;
+SELECT true, 0, '';
+
+-- name: idle_session
+SELECT 1 FROM DUAL WHERE false;
+
+-- name: keyspaces
+SHOW VSCHEMA KEYSPACES;
+
+-- name: route
+VEXPLAIN PLAN SELECT 1 FROM {table};
+
+-- name: vindexes
+SHOW VSCHEMA VINDEXES ON `{keyspace}`.{table};
+
+-- name: all_shards
+VEXPLAIN QUERIES SELECT 1 FROM marks;
+
+-- name: shards_with_marks
+VEXPLAIN QUERIES SELECT 1 FROM marks WHERE xid IN (%(xids)s);
+
+-- name: has_marks
+SELECT 1 FROM information_schema.tables
+WHERE table_schema = database() AND table_name = 'last_marks';
+
+-- name: create_marks
+CREATE TABLE IF NOT EXISTS marks (
+    epoch bigint,
+    xid varchar(128),
+    number bigint NOT NULL,
+    is_taken_over boolean NOT NULL DEFAULT false,
+    PRIMARY KEY (epoch, xid)
+) {table_options};
+CREATE TABLE IF NOT EXISTS last_marks (
+    epoch bigint PRIMARY KEY,
+    number bigint NOT NULL
+) {table_options};
+
+-- name: insert_marks
+INSERT INTO marks (xid, epoch, number) VALUES %(marks)s;
+
+-- name: begin_marks
+-- The marks of a new term show the loss of all earlier commits.
+INSERT INTO last_marks (epoch, number) VALUES (%(lease_epoch)s, 0);
+DELETE FROM last_marks WHERE epoch < %(lease_epoch)s
+    AND epoch NOT IN (SELECT epoch FROM coordinators UNION SELECT holder FROM shards);
+
+-- name: advance_marks
+-- If a prepared commit loses its session, its tablet runs its statements again after the next
+-- restart, when they could overwrite later records. The NULL makes them fail then. The marks of
+-- ended terms are kept for that purpose.
+UPDATE marks SET number = if(number < %(number)s AND NOT is_taken_over, %(number)s, NULL)
+WHERE epoch = %(lease_epoch)s;
+
+-- name: save_mark
+UPDATE last_marks SET number = %(number)s WHERE epoch = %(lease_epoch)s AND number < %(number)s;
+
+-- name: read_marks
+SELECT epoch, number FROM last_marks;
+SELECT epoch, count(*), min(number) FROM marks WHERE epoch IN (SELECT epoch FROM last_marks)
+GROUP BY epoch;
+
+-- name: is_marked
+SELECT 1 FROM last_marks WHERE epoch = %(epoch)s;
+
+-- name: newest_marked_epoch
+SELECT coalesce(max(epoch), 0) FROM marks;
+
+-- name: advance_epoch
+UPDATE term SET epoch = %(epoch)s WHERE id = 1 AND epoch < %(epoch)s;
+
+-- name: report_loss
+DELETE FROM coordinators;
+DELETE FROM last_marks;
+UPDATE term SET incarnation = %(incarnation)s, loss = %(loss)s, lost_epoch = epoch WHERE id = 1;
+
+-- name: open_shards
+SELECT DISTINCT shard FROM transactions FORCE INDEX (transactions_timers) WHERE due_at >= 0;
+
+-- name: restore_shards
+INSERT INTO shards (id, holder) VALUES %(shards)s ON DUPLICATE KEY UPDATE id = id;
+
+-- name: take_over_shards
+-- It first waits until the last batches of the former holders have ended on all servers.
+UPDATE marks SET is_taken_over = true WHERE epoch IN (%(holders)s);
+UPDATE shards FORCE INDEX (PRIMARY) SET holder = %(lease_epoch)s
+WHERE id IN (%(shards)s) AND holder IN (%(holders)s);
+
+-- name: empty_shards
+SELECT id FROM shards WHERE id IN (%(shards)s) AND id NOT IN (
+    SELECT shard FROM transactions FORCE INDEX (transactions_due) WHERE shard IN (%(shards)s)
+    GROUP BY shard HAVING max(due_at) IS NOT NULL
+) ORDER BY id;
+
+-- name: stored
+SELECT xid, spec, progress, shard FROM transactions WHERE xid = %(xid)s
+UNION ALL SELECT xid, spec, progress, NULL FROM outcomes WHERE xid = %(xid)s;
+
+-- name: holder
+SELECT holder, address FROM shards LEFT JOIN coordinators ON epoch = holder
+WHERE shards.id = %(shard)s;
+
+-- name: closed_sizes
+SELECT xid, length(spec) + length(progress) FROM transactions FORCE INDEX (transactions_phases)
+WHERE phase = 2 AND created_at >= %(since)s AND created_at < %(before)s
+    AND mod(created_at DIV %(slice)s, %(parts)s) = %(part)s AND last_event_at < %(before)s
+    AND cause IS NULL
+ORDER BY created_at, xid LIMIT %(limit)s;
+
+-- name: closed_before
+SELECT created_at, xid, state, last_event_at, initiator, trim(participants), spec, progress
+FROM transactions FORCE INDEX (PRIMARY)
+WHERE xid IN (%(xids)s) AND due_at IS NULL AND last_event_at < %(before)s AND cause IS NULL;
+
+-- name: save_outcomes
+-- Vitess rejects an assignment to the xid.
+INSERT INTO outcomes (xid, state, last_event_at, initiator, participants, spec, progress)
+VALUES %(outcomes)s ON DUPLICATE KEY UPDATE state = state;
+
+-- name: prune
+DELETE /*+ INDEX(transactions PRIMARY) */ FROM transactions
+WHERE xid IN (%(xids)s) AND due_at IS NULL;
+DELETE /*+ INDEX(labels PRIMARY) */ FROM labels WHERE xid IN (%(xids)s);
+
+-- name: prune_attachments
+DELETE /*+ INDEX(attachments PRIMARY) */ FROM attachments WHERE xid IN (%(xids)s)
+    AND NOT EXISTS (SELECT 1 FROM transactions t WHERE t.xid = attachments.xid);
+
+-- name: delete_outcomes
+DELETE /*+ INDEX(outcomes PRIMARY) */ FROM outcomes WHERE xid IN (%(xids)s);

@@ -1,0 +1,537 @@
+"""The rules by which the journal keeps its guarantees on two shards."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from trypact._protocol import limits
+from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost, RowLocked
+from trypact_coordinator.journal import copying, maintenance, open_journal
+from trypact_coordinator.journal.mysql.literals import bind
+from trypact_coordinator.journal.mysql.vitess import layout
+from trypact_coordinator.journal.mysql.vitess.database import QUERIES
+from trypact_coordinator.journal_conformance.audit import pause, targets
+from trypact_coordinator.journal_conformance.contract import store_closed
+from trypact_coordinator.journal_conformance.database import ScratchKeyspace, UnsuitableDatabase
+from trypact_coordinator.journal_conformance.fixtures import Opener
+from trypact_coordinator.journal_conformance.sample_transactions import (
+    T0,
+    closed,
+    created,
+    decided,
+    large,
+    write,
+)
+from trypact_coordinator.ports import Journal, Query, Term, WriteStatus
+
+from tests.support.servers.vitess import Shard, VitessCluster, sharded_by_hash
+from tests.support.waiting import until, wait_until
+from tests.system.vitess.keyspaces import SHARDED_TABLES, VSCHEMA, Keyspaces, on_server
+
+pytestmark = [pytest.mark.mysql, pytest.mark.vitess, pytest.mark.soak, pytest.mark.timeout(900)]
+
+APPLIED = WriteStatus.APPLIED
+# Each shard gets some of them.
+XIDS = [f"order-{number}" for number in range(16)]
+_BLOCKED = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting for table%'"
+
+
+@pytest.fixture(scope="module")
+def keyspaces() -> Iterator[Keyspaces]:
+    cluster = VitessCluster()
+    try:
+        keyspaces = Keyspaces(cluster)
+        keyspaces.move_to_two_shards()
+        yield keyspaces
+    finally:
+        cluster.remove()
+
+
+@pytest.fixture
+async def opener(keyspaces: Keyspaces) -> AsyncIterator[Opener]:
+    await asyncio.to_thread(ScratchKeyspace([keyspaces.url]).empty)
+    opener = Opener([keyspaces.url])
+    yield opener
+    for journal in opener.journals:
+        await journal.close()
+
+
+async def opened(opener: Opener, name: str) -> tuple[Journal, Term]:
+    journal = opener()
+    return journal, await journal.open(name)
+
+
+async def store(journal: Journal, records) -> None:
+    assert set((await journal.append([write(each) for each in records])).statuses) == {APPLIED}
+
+
+async def in_flight(journal: Journal, shards) -> list[str]:
+    return sorted([tx.xid for shard in shards for tx in await journal.in_flight(shard, "", 99)])
+
+
+async def end_lease(successor: Journal, term: Term) -> None:
+    (member,) = (each for each in await successor.cluster.renew() if each.epoch == term.epoch)
+    await until(lambda: successor.cluster.end_lease(member), seconds_max=25)
+
+
+def before_commit(journal: Journal, action: Callable[[], object]) -> None:
+    """Run an action, which may be async, between the next batch's last statement and its COMMIT."""
+    connection = journal._writer.connection
+
+    async def commit(query, parameters):
+        del connection.commit
+        rows = await connection.run(query, parameters)
+        if asyncio.iscoroutine(result := action()):
+            await result
+        return rows
+
+    connection.commit = commit
+
+
+def kill_transactions(shard: Shard) -> None:
+    """End the sessions that have written the journal's tables and have not committed."""
+    sessions = on_server(
+        shard,
+        "SELECT DISTINCT processlist_id FROM performance_schema.data_locks"
+        " JOIN performance_schema.threads USING (thread_id) WHERE object_schema = database()",
+    )
+    assert sessions
+    on_server(shard, *(f"KILL {session}" for (session,) in sessions))
+
+
+@contextmanager
+def locked(shard: Shard, table: str) -> Iterator[None]:
+    with shard.primary.mysql.connect() as connection:
+        connection.query(f"LOCK TABLES vt_{shard.keyspace}.{table} WRITE")
+        yield
+
+
+# ---------------------------------------------------------------- the layout
+
+
+def test_tables_with_an_xid_are_those_of_the_manual() -> None:
+    manual = (Path(__file__).parents[3] / "docs/how-to/capacity-planning.md").read_text()
+    assert f"--tables={','.join(SHARDED_TABLES)}" in manual
+
+
+def test_each_sixteenth_of_a_keyspace_has_one_mark(keyspaces: Keyspaces) -> None:
+    query = "SELECT hex_keyspace_id FROM history.xxhash WHERE id = '{}'"
+    digits = [keyspaces.sql(query.format(xid))[0][0][0] for xid in layout.MARKS]
+    assert len(set(digits)) == len(digits) == 16
+
+
+async def test_start_rejects_a_shard_without_a_mark(opener: Opener, monkeypatch) -> None:
+    journal = opener()
+    monkeypatch.setattr(layout, "MARKS", layout.MARKS[:1])
+    with pytest.raises(JournalUnavailable, match=r"shard history/\S+ is too small"):
+        await journal.open("a")
+
+
+@pytest.mark.parametrize(("column", "kind"), [("state", "xxhash"), ("xid", "binary_md5")])
+async def test_start_rejects_another_shard_key(
+    keyspaces: Keyspaces, opener: Opener, column: str, kind: str
+) -> None:
+    def apply(vschema, expected) -> None:
+        keyspaces.cluster.set_vschema("history", vschema)
+        show = partial(keyspaces.sql, "SHOW VSCHEMA VINDEXES ON history.outcomes")
+        wait_until(lambda: show()[0][:2] == expected)
+
+    wrong = sharded_by_hash(**dict.fromkeys(SHARDED_TABLES, "xid"))
+    wrong["vindexes"][kind] = {"type": kind}
+    wrong["tables"]["outcomes"] = {"column_vindexes": [{"column": column, "name": kind}]}
+    apply(wrong, (column, kind))
+    try:
+        with pytest.raises(JournalUnavailable, match=r"history\.outcomes must have only one"):
+            await opened(opener, "a")
+    finally:
+        apply(VSCHEMA, ("xid", "xxhash"))
+
+
+@pytest.mark.parametrize(
+    ("table", "has_xid", "problem"),
+    [("audit", True, "transactions, which is history"), ("labels", False, "which is journal")],
+)
+async def test_start_rejects_a_table_in_the_other_keyspace(
+    opener: Opener, monkeypatch, table: str, has_xid: bool, problem: str
+) -> None:
+    """The first case is that of a migration that adds a table with an xid."""
+    monkeypatch.setitem(layout.TABLES, table, has_xid)
+    with pytest.raises(JournalUnavailable, match=f"{table} must be in the keyspace of .*{problem}"):
+        await opened(opener, "a")
+
+
+async def test_start_rejects_wrong_urls(keyspaces: Keyspaces, opener: Opener) -> None:
+    plain = f"vitess://vitess@127.0.0.1:{keyspaces.leases.primary.mysql.port}/vt_journal"
+    for url, problem in (
+        (keyspaces.cluster.url("journal"), "is Vitess, so the URL must begin with vitess://"),
+        (keyspaces.url.replace("/journal", "/history"), "is not an unsharded keyspace"),
+        (plain, "is not Vitess, so the URL must begin with mysql://"),
+    ):
+        with pytest.raises(JournalUnavailable, match=problem):
+            await opener(url).open("a")
+
+
+async def test_suite_rejects_a_journal_that_has_been_used(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    await opened(opener, "a")
+    with pytest.raises(UnsuitableDatabase):
+        await asyncio.to_thread(ScratchKeyspace([keyspaces.url]).__enter__)
+
+
+@pytest.mark.parametrize("query", ["stored", "stored_versions", "decisions"])
+def test_union_with_the_outcomes_is_one_route(keyspaces: Keyspaces, query: str) -> None:
+    statement = bind(QUERIES[query].encode(), {"xid": XIDS[0], "xids": XIDS}).decode()
+    ((plan,),) = keyspaces.sql(f"VEXPLAIN PLAN {statement}")
+    assert json.loads(plan)["OperatorType"] == "Route"
+
+
+# ---------------------------------------------------------------- commits
+
+
+async def test_batch_stores_nothing_when_the_lock_on_its_lease_was_lost(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+
+    async def depose() -> None:
+        kill_transactions(keyspaces.leases)
+        await end_lease(successor, term)
+
+    before_commit(holder, depose)
+    with pytest.raises(OwnershipLost):
+        await store(holder, map(created, XIDS))
+
+    assert keyspaces.stored_xids() == [[], []]
+
+
+@pytest.mark.parametrize("failing", [0, 1])
+async def test_retry_completes_a_batch_that_a_shard_has_lost(
+    keyspaces: Keyspaces, opener: Opener, failing: int
+) -> None:
+    journal, _ = await opened(opener, "a")
+
+    before_commit(journal, partial(kill_transactions, keyspaces.shards[failing]))
+    await store(journal, map(created, XIDS))
+
+    first, second = keyspaces.stored_xids()
+    assert first
+    assert second
+    assert sorted(first + second) == sorted(XIDS)
+
+
+async def test_audit_entry_is_not_stored_without_its_record(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    journal, _ = await opened(opener, "a")
+    await store(journal, records := [created(xid) for xid in XIDS])
+    batch, shard = [write(pause(record)) for record in records], keyspaces.shards[1]
+
+    before_commit(journal, partial(on_server, shard, "SET GLOBAL super_read_only = ON"))
+    try:
+        with pytest.raises(JournalUnavailable):
+            await journal.append(batch)
+    finally:
+        on_server(shard, "SET GLOBAL read_only = OFF")
+    assert await targets(journal) == []
+
+    assert set((await journal.append(batch)).statuses) == {APPLIED}
+    assert sorted(await targets(journal)) == sorted(XIDS)
+
+
+@pytest.mark.parametrize("is_taken_over", [False, True])
+async def test_prepared_commit_that_vitess_runs_again_overwrites_no_later_record(
+    keyspaces: Keyspaces, opener: Opener, is_taken_over: bool
+) -> None:
+    journal, _ = await opened(opener, "a")
+    await store(journal, records := [created(xid) for xid in XIDS])
+    shard, control = keyspaces.shards[1], keyspaces.cluster.control
+    before_commit(journal, partial(kill_transactions, shard))
+    # The batch is not retried.
+    journal._with_retry = lambda write: write()
+    with pytest.raises(JournalUnavailable):
+        await store(journal, map(pause, records))
+    del journal._with_retry
+    if is_taken_over:
+        await journal.close()
+        journal, _ = await opened(opener, "b")
+    later = [decided(created(xid)) for xid in keyspaces.stored_xids()[1]]
+    await store(journal, later)
+    assert on_server(shard, "SELECT 1 FROM _vt.redo_state")
+
+    # As after a restart of its server.
+    on_server(shard, "SET GLOBAL super_read_only = ON")
+    control("SetWritable", shard.primary.alias, "true")
+    on_server(shard, "DELETE FROM _vt.redo_state", "DELETE FROM _vt.redo_statement")
+
+    # A commit that is prepared again would keep these rows locked until Vitess completes it.
+    assert on_server(shard, "SELECT xid FROM transactions FOR UPDATE NOWAIT")
+    for record in later:
+        assert await journal.load(record.transaction.xid) == record.transaction
+
+
+async def test_takeover_waits_for_a_shard_that_commits_after_the_lease(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+    shard, replicas = keyspaces.shards[1], "SET GLOBAL rpl_semi_sync_source_wait_for_replica_count"
+    is_written = asyncio.Event()
+
+    def delay_commit() -> None:
+        on_server(shard, f"{replicas} = 2")
+        is_written.set()
+
+    before_commit(holder, delay_commit)
+    storing = asyncio.create_task(store(holder, map(created, XIDS)))
+    try:
+        await is_written.wait()
+        await end_lease(successor, term)
+        with pytest.raises(RowLocked):
+            await successor.cluster.take_over(99)
+    finally:
+        on_server(shard, f"{replicas} = 1")
+    await storing
+
+    assert await in_flight(successor, await successor.cluster.take_over(99)) == sorted(XIDS)
+
+
+async def test_takeover_does_not_wait_for_a_locked_transaction(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+    await store(holder, map(created, XIDS))
+    await holder.close()
+
+    with keyspaces.shards[0].primary.mysql.connect() as session:
+        session.query("SELECT xid FROM vt_history.transactions FOR UPDATE")
+        assert set(await successor.cluster.take_over(99)) == set(term.shards)
+
+
+async def test_lease_of_a_coordinator_that_pauses_in_a_commit_can_be_ended(opener: Opener) -> None:
+    """Vitess's own limit is 30 s."""
+    (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+
+    before_commit(holder, partial(end_lease, successor, term))
+
+    with pytest.raises(OwnershipLost):
+        await store(holder, map(created, XIDS))
+
+
+async def test_heartbeats_continue_while_a_batch_waits_for_a_shard(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    journal, _ = await opened(opener, "a")
+    await store(journal, map(created, XIDS))
+    # As after the error of a batch at the start of a resharding.
+    await journal._writer.connection.close()
+
+    with locked(keyspaces.shards[0], "transactions"):
+        storing = asyncio.create_task(store(journal, [decided(created(xid)) for xid in XIDS]))
+        await until(journal._write_lock.locked, period_s=0)
+        await journal.cluster.renew()
+        assert not storing.done()
+    await storing
+
+
+# ---------------------------------------------------------------- reads
+
+
+async def test_load_reads_the_row_again_after_a_takeover(opener: Opener) -> None:
+    (holder, _), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+    await store(holder, [first := created("x")])
+    fetch = successor.fetch
+
+    async def take_over_before_the_holder_is_read(query, parameters):
+        if query == "holder":
+            await store(holder, [decided(first)])
+            await holder.close()
+            await successor.cluster.take_over(99)
+        return await fetch(query, parameters)
+
+    successor.fetch = take_over_before_the_holder_is_read
+
+    assert await successor.load("x") == decided(first).transaction
+
+
+async def test_identical_reads_do_not_share_a_result(keyspaces: Keyspaces, opener: Opener) -> None:
+    journal, _ = await opened(opener, "a")
+    shard = keyspaces.shards[0]
+    # Streamed reads share only a result that has begun, so these use the writer's settings.
+    connect = partial(journal._database.connect, "test", journal._writer.settings)
+
+    async with await connect() as first, await connect() as second:
+        with locked(shard, "outcomes"):
+            reads = asyncio.gather(*(c.run_named("decisions", xids=XIDS) for c in (first, second)))
+            query = f"{_BLOCKED} AND info LIKE '%outcomes%'"
+            await until(lambda: len(on_server(shard, query)) == 2, seconds_max=8)
+        await reads
+
+
+async def test_reads_exceed_the_limits_of_one_result(keyspaces: Keyspaces, opener: Opener) -> None:
+    journal, _ = await opened(opener, "a")
+    for first in range(0, 10_500, 3_500):
+        rows = ",".join(f"('instance', '{first + number}', '')" for number in range(3_500))
+        keyspaces.sql(f"INSERT INTO objects (kind, `key`, content) VALUES {rows}")
+    for number in range(20):
+        keyspaces.sql(f"INSERT INTO attachments VALUES ('x', {number}, repeat('x', 1000000))")
+
+    assert len(await journal.fetch("instances", {})) == 10_500
+    assert len(await journal.fetch("attachments", {"xid": "x"})) == 20
+
+
+async def test_record_above_the_size_of_a_message_does_not_block_others(opener: Opener) -> None:
+    journal, _ = await opened(opener, "a")
+    record = created("large")
+    result = bytes(limits.RESULT_BYTES_MAX * 300)
+    branch, *others = record.transaction.branches
+    huge = replace(record.transaction, branches=(replace(branch, result=result), *others))
+
+    appended = await journal.append([write(replace(record, transaction=huge)), write(created("x"))])
+
+    assert appended.statuses == (WriteStatus.REJECTED, APPLIED)
+
+
+async def test_error_does_not_show_the_values_of_its_statement(opener: Opener) -> None:
+    journal, _ = await opened(opener, "a")
+    with pytest.raises(JournalUnavailable, match="Unknown column") as caught:
+        await journal.search("SELECT missing FROM term WHERE owner = %(iban)s", {"iban": "DE89"})
+    assert "DE89" not in str(caught.value)
+
+
+# ---------------------------------------------------------------- restores
+
+
+@contextmanager
+def restored(shard: Shard) -> Iterator[None]:
+    """Copy the tables of a shard, and replace their rows with the copies after the block."""
+    found = on_server(
+        shard,
+        "SELECT table_name, group_concat('`', column_name, '`') FROM information_schema.columns"
+        " WHERE table_schema = database() AND generation_expression = '' GROUP BY table_name",
+    )
+    tables = {table: columns for table, columns in found if table in layout.TABLES}
+    copies = {t: on_server(shard, f"SELECT {columns} FROM {t}") for t, columns in tables.items()}
+    yield
+    with shard.primary.mysql.connect() as connection, connection.cursor() as cursor:
+        connection.select_db(f"vt_{shard.keyspace}")
+        for table, rows in copies.items():
+            cursor.execute(f"DELETE FROM {table}")
+            for row in rows:
+                cursor.execute(f"INSERT INTO {table} ({tables[table]}) VALUES %s", [row])
+        connection.commit()
+
+
+@pytest.mark.parametrize("receiver", ["the same", "another", "a new"])
+async def test_order_is_not_begun_again_when_its_shard_was_restored(
+    keyspaces: Keyspaces, opener: Opener, receiver: str
+) -> None:
+    (first, _), (other, _) = await opened(opener, "a"), await opened(opener, "b")
+    with restored(keyspaces.shards[1]):
+        await store(first, map(created, XIDS))
+        if receiver == "another":
+            await first.cluster.renew()
+        elif receiver == "a new":
+            await first.close()
+            await other.close()
+    kept, _ = keyspaces.stored_xids()
+    lost = next(xid for xid in XIDS if xid not in kept)
+
+    if receiver != "a new":
+        with pytest.raises(OwnershipLost, match="one of its shards lacks"):
+            await store(first if receiver == "the same" else other, [created(lost)])
+    journal, term = await opened(opener, "c")
+
+    assert "one of its shards lacks" in term.loss
+    assert keyspaces.stored_xids() == [kept, []]
+    # The loss is recorded once.
+    await store(journal, [created("new")])
+    assert (await opened(opener, "d"))[1].incarnation == term.incarnation
+
+
+async def test_cleanup_of_fences_gets_no_decisions_from_a_restored_shard(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    journal, _ = await opened(opener, "a")
+    with restored(keyspaces.shards[0]):
+        await store(journal, map(created, XIDS))
+    with pytest.raises(OwnershipLost):
+        await journal.decisions(XIDS)
+
+
+async def test_transactions_that_a_restore_has_opened_again_are_resumed(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    (first, _), (second, _) = await opened(opener, "a"), await opened(opener, "b")
+    records = [created(xid) for xid in XIDS]
+    await store(first, records)
+    await first.close()
+    await second.cluster.take_over(99)
+    with restored(keyspaces.shards[0]):
+        await store(second, map(decided, records))
+        await store(second, [closed(decided(record)) for record in records])
+        assert len(await second.cluster.delete_empty_shards()) == 16
+        await second.close()
+
+    journal, term = await opened(opener, "c")
+
+    assert await in_flight(journal, term.shards) == sorted(keyspaces.stored_xids()[0])
+
+
+async def test_epoch_is_not_used_again_when_the_leases_were_restored(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    with restored(keyspaces.leases):
+        first, lost_term = await opened(opener, "a")
+        await store(first, map(created, XIDS))
+        await first.close()
+
+    journal, term = await opened(opener, "b")
+
+    assert "the keyspace of its leases lacks" in term.loss
+    assert term.epoch > term.lost_epoch == lost_term.epoch
+    assert await in_flight(journal, term.shards) == sorted(XIDS)
+
+
+async def test_start_ends_the_checks_of_terms_without_shards(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    for _ in range(3):
+        journal, term = await opened(opener, "a")
+        await store(journal, [created(f"x{term.epoch}")])
+        await journal.close()
+
+    assert not term.loss
+    assert keyspaces.sql("SELECT epoch FROM last_marks") == [(term.epoch,)]
+
+
+# ---------------------------------------------------------------- commands
+
+
+async def test_journal_is_copied_verified_and_pruned(
+    keyspaces: Keyspaces, opener: Opener, tmp_path: Path
+) -> None:
+    source, target = (f"sqlite:///{tmp_path}/{name}.db" for name in ("source", "target"))
+    await (journal := open_journal(source)).open("a")
+    for xid in XIDS:
+        await store_closed(journal, created(xid, labels=(("user", xid),)))
+    for record in large("large"):
+        await store(journal, [record])
+    await journal.close()
+
+    assert (await copying.copy(source, keyspaces.url, "copy")).transactions == 17
+    assert not (await maintenance.migrate(keyspaces.url)).converted_rows
+    assert (await maintenance.verify(keyspaces.url)).problems == ()
+    journal, term = await opened(opener, "a")
+    assert await journal.count(Query(texts=("order",)), "", 99) == 16
+    await journal.close()
+    assert await maintenance.prune(keyspaces.url, "prune", term.database_time - 2 * T0) == 16
+    counts = await copying.copy(keyspaces.url, target, "copy")
+
+    assert (counts.transactions, counts.outcomes) == (1, 16)
+    await (journal := opener(target)).open("a")
+    assert await journal.load("large") == record.transaction
