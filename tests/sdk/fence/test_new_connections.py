@@ -130,12 +130,12 @@ def test_fence_probes_for_vitess_once_for_all_connections_of_a_server(route: Rou
 @pytest.fixture
 def proxied(mysql_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Engine, Proxy]]:
     """An engine whose server has an outbox and has not been probed, and the proxy before it."""
-    monkeypatch.setattr(vitess, "_by_server", {})
     with closing(ProxyThread(make_url(mysql_url).port)) as thread:
         url = make_url(thread.proxy.url(mysql_url)).set(drivername="mysql+pymysql")
         engine = create_engine(url, poolclass=NullPool)
         with engine.begin() as connection:
             Outbox().create_tables(connection)
+        monkeypatch.setattr(vitess, "_by_server", {})
         yield engine, thread.proxy
 
 
