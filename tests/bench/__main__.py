@@ -43,6 +43,7 @@ from tests.bench.transfer.blocks import blocks
 from tests.bench.transfer.case import transfer
 from tests.bench.transfer.handlers import handlers
 from tests.bench.transfer.libraries import libraries
+from tests.bench.transfer.refusals import plain_handlers, refusals
 from tests.bench.transfer.typescript import typescript
 from tests.support.repository import ROOT
 
@@ -54,6 +55,8 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "one_process": one_process,
     "libraries": libraries,
     "typescript": typescript,
+    "refusals": refusals,
+    "plain": plain_handlers,
     "blocks": blocks,
     "release": release,
     "rates": rates,
@@ -80,6 +83,8 @@ PUBLISHED = {
     "one_process": ["one_process_checkouts"],
     "libraries": ["libraries", "library_comparisons"],
     "typescript": ["typescript"],
+    "refusals": ["refusals"],
+    "plain": ["plain_handlers"],
     "blocks": ["blocks", "block_ratios"],
     "release": ["comparisons", "last_release"],
     "rates": ["rates"],

@@ -41,6 +41,8 @@ SOLD_OUT_BATCH_RATIO_MIN = 0.6
 # Below this multiple of today's plain handlers, batches on MySQL would not be worth their code.
 MYSQL_BATCH_RATIO_MIN = 1.5
 TYPESCRIPT_BATCH_RATIO_MIN = 2.5
+# Plain handlers on a hot row and in a lone saga, as a multiple of the rate of 0.8.0.
+PLAIN_RATIO_MIN = 1.15
 # The CPU for an item at ten times the usual size, as a multiple of that at the usual size.
 SCALING_RATIO_MAX = 1.5
 _SEARCH_MS_MAX = {names.FREQUENT_LABEL: 200.0, names.OLD_LABEL: 200.0, names.ORDER_NUMBER: 300.0}
@@ -58,6 +60,10 @@ FEATURE_CPU_MS_MAX = {
 }
 BLOCK_LOG_MB_MAX = 10.0
 BULK_RATIO_MIN = 3.0
+# The rates of plain handlers without `after`, as multiples of those of 0.7.0.
+SOLD_OUT_RATIOS_MIN = {"go": 1.5, "plain": 1.3}
+# No loss, with the tolerance of the counts. Equal rates would miss a limit of 1 by chance.
+NO_LOSS_RATIO_MIN = 0.95
 RECORDS_MAX = 3.0
 # In the relay and the coordinator together.
 EVENT_CPU_MS_MAX = 5.0
@@ -205,6 +211,12 @@ def _typescript(results: BenchmarkResults) -> Iterator[Budget]:
         yield at_least(name, one.batch_to_plain, least, "{:.2f} x")
 
 
+def _plain_handlers(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.plain_handlers:
+        name = f"{title(one.now.load)}, {describe(one.now.load)}: rate / 0.8.0"
+        yield at_least(name, one.ratio, PLAIN_RATIO_MIN, "{:.2f} x")
+
+
 def scaling_budgets(results: BenchmarkResults) -> Iterator[Budget]:
     # No user calls the core, whose chain is also a part of the feature "cancelled chain".
     for one in (each for each in results.features if each.feature != names.CORE):
@@ -240,6 +252,14 @@ def _library_comparisons(results: BenchmarkResults) -> Iterator[Budget]:
         elif load.form == "sold_out":
             name = f"{title(load)}, {describe(load)}: batch / in {one.release}"
             yield at_least(name, one.batch.ratio, SOLD_OUT_BATCH_RATIO_MIN, "{:.2f} x")
+
+
+def _refusals(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.refusals:
+        load = one.now.load
+        least = SOLD_OUT_RATIOS_MIN[load.handler] if load.form else NO_LOSS_RATIO_MIN
+        name = f"{title(load)}, {describe(load)}: rate / 0.7.0"
+        yield at_least(name, one.ratio, least, "{:.2f} x")
 
 
 def _blocks(results: BenchmarkResults) -> Iterator[Budget]:
@@ -296,7 +316,14 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
 
 type _Checks = tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...]
 
-_AGAINST_RELEASES: _Checks = (release_budgets, _rates, _library_comparisons, _bulk_gain)
+_AGAINST_RELEASES: _Checks = (
+    release_budgets,
+    _rates,
+    _library_comparisons,
+    _refusals,
+    _plain_handlers,
+    _bulk_gain,
+)
 _AGAINST_PEERS_AND_LIMITS: _Checks = (
     _baskets,
     _checkouts,

@@ -24,6 +24,13 @@ REASONS = {
         "queues takes 38 % of that process's CPU, the view with `store` 24 %, the wallet's "
         "handlers 18 %, the stock 12 %, and the web server 7 %."
     ),
+    r".*, (hot row, 64 clients|saga, 1 client): rate / 0\.8\.0": (
+        "Each part of the fence's cost serves a guarantee. With the SQL routines and without the "
+        "flush, 31 % of a call's CPU in PostgreSQL is the handler's own transaction, and 35 % is "
+        "the claim of the fence's row. The routine that ends the handler takes 14 %. The other "
+        "20 % are the cursor that rejects an early commit, the time limits and the check of the "
+        "fence's id."
+    ),
     r".*: coordinator's Python calls / in": (
         "The journal writes through psycopg's public `execute`, which adds about 50 calls to each "
         "of three statements, and the core checks its invariants. Concurrent transactions share "

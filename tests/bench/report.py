@@ -70,6 +70,8 @@ def _release_tables(results: BenchmarkResults) -> Iterator[Table]:
     """Return the comparisons with earlier releases, which the page leaves out."""
     for found, table in (
         (results.library_comparisons, transfer_tables.library_comparisons),
+        (results.refusals, transfer_tables.refusals),
+        (results.plain_handlers, transfer_tables.plain_handlers),
         (results.rates, _rate_table),
         (results.comparisons, _release_table),
     ):

@@ -364,6 +364,8 @@ class BenchmarkResults(msgspec.Struct):
     libraries: list[LibraryTransfer] = []
     library_comparisons: list[LibraryComparison] = []
     typescript: list[LibraryTransfer] = []
+    refusals: list[ComparedTransfer] = []
+    plain_handlers: list[ComparedTransfer] = []
     blocks: list[CountedTransfer] = []
     block_ratios: list[Ratio] = []
     baskets: list[Basket] = []

@@ -9,16 +9,16 @@ from statistics import median
 from msgspec.structs import replace
 
 from tests.bench.budgets import record_rounds
-from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
+from tests.bench.plan import Plan, Step, by_round, in_turns
 from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import (
     BenchmarkResults,
-    ComparedTransfer,
     LibraryComparison,
     LibraryTransfer,
     Transfer,
     TransferLoad,
 )
+from tests.bench.transfer import refusals
 from tests.bench.transfer.loads import (
     LIBRARY_BANKS,
     USUAL,
@@ -81,17 +81,10 @@ def compare(rounds: Sequence[Sequence[Transfer]]) -> BenchmarkResults:
 
     A round has four turns: plain handlers in the release and now, and then batch handlers in both.
     """
-    plain = compare_pairs([turns[:2] for turns in rounds])
-    batch = compare_pairs([turns[2:] for turns in rounds])
+    plain = refusals.compare([turns[:2] for turns in rounds])
+    batch = refusals.compare([turns[2:] for turns in rounds])
     gain = median(batch_now.rate / plain_now.rate for _, plain_now, _, batch_now in rounds)
     return BenchmarkResults(
         libraries=[LibraryTransfer(plain.now, batch.now, gain)],
         library_comparisons=[LibraryComparison(last_version(), plain, batch)],
     )
-
-
-def compare_pairs(rounds: Sequence[Sequence[Transfer]]) -> ComparedTransfer:
-    """Return the medians of rounds, each with a turn of the baseline and of the compared load."""
-    released_turns, current_turns = zip(*rounds, strict=True)
-    ratio = median(current.rate / released.rate for released, current in rounds)
-    return ComparedTransfer(median_turn(released_turns), median_turn(current_turns), ratio)

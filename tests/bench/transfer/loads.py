@@ -82,6 +82,10 @@ LIBRARY_BANKS = [
 TYPESCRIPT_BANKS = [
     replace(USUAL, handler="typescript", database=database) for database in ("postgresql", "mysql")
 ]
+# The banks of the case `plain`.
+PLAIN_BANKS = [replace(USUAL, handler=handler) for handler in ("go", "spring", "plain")]
+# The banks of the case `refusals`.
+REFUSAL_BANKS = [replace(USUAL, handler=handler) for handler in ("go", "plain")]
 # The loads that also run with the code of the last release.
 RELEASE_LOADS = [
     replace(USUAL, database="mysql"),

@@ -73,6 +73,34 @@ def library_comparisons(results: BenchmarkResults) -> Table:
     return Table("Go and Java, compared with the last release", columns, rows)
 
 
+def refusals(results: BenchmarkResults) -> Table:
+    """Return a row for each load of the case `refusals`."""
+    rows = [
+        [
+            title(one.now.load),
+            *(f"{each.rate:,.0f}" for each in (one.released, one.now)),
+            f"{one.ratio:.2f} x",
+        ]
+        for one in results.refusals
+    ]
+    return Table("Refusals", ["handler", "0.7.0", "now", "now / 0.7.0"], rows)
+
+
+def plain_handlers(results: BenchmarkResults) -> Table:
+    """Return a row for each load of the case `plain`."""
+    rows = [
+        [
+            title(one.now.load),
+            describe(one.now.load),
+            *(f"{each.rate:,.0f}" for each in (one.released, one.now)),
+            f"{one.ratio:.2f} x",
+        ]
+        for one in results.plain_handlers
+    ]
+    columns = ["handler", "load", "0.8.0", "now", "now / 0.8.0"]
+    return Table("Hot rows and lone sagas", columns, rows)
+
+
 def interactive_blocks(results: BenchmarkResults) -> Table:
     """Return a row for each load of the case `blocks`."""
     found = {one.load: [f"{one.rate:.2f} x", f"{one.cpu:.2f} x"] for one in results.block_ratios}

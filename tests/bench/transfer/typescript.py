@@ -10,7 +10,7 @@ from tests.bench.budgets import record_rounds
 from tests.bench.plan import Plan, Step, by_round, in_turns
 from tests.bench.processes import Processes
 from tests.bench.results import BenchmarkResults, LibraryTransfer, Transfer, TransferLoad
-from tests.bench.transfer.libraries import compare_pairs
+from tests.bench.transfer import refusals
 from tests.bench.transfer.loads import TYPESCRIPT_BANKS, describe, installed, title
 from tests.bench.transfer.system import System
 
@@ -46,5 +46,5 @@ def _run(plan: Plan, load: TransferLoad, processes: Processes, results: Benchmar
 
 
 def _compare(rounds: Sequence[Sequence[Transfer]]) -> LibraryTransfer:
-    compared = compare_pairs(rounds)
+    compared = refusals.compare(rounds)
     return LibraryTransfer(compared.released, compared.now, compared.ratio)
