@@ -23,6 +23,7 @@ from trypact_coordinator.core.events import (
     DecideCommand,
     Ok,
     PauseCommand,
+    Pending,
     Reconnected,
     Refused,
     ResumeCommand,
@@ -99,6 +100,8 @@ class Site:
         self.last_call: Call | None = None
         # By branch id; the default is OK.
         self.answers: dict[str, Answer] = {}
+        # The seconds until the answer to an operation.
+        self.delays: dict[Operation, float] = {}
         for name in "ab":
             kinds = (Kind.TCC, Kind.SAGA, Kind.MESSAGE)
             self.store.put(Instance(name, "1", name, (("do", kinds),), T0))
@@ -121,6 +124,8 @@ class Site:
     async def _answer(self, call: Call) -> Answer:
         self.calls.append(f"{call.operation.name} {call.branch_id}")
         self.last_call = call
+        if delay := self.delays.get(call.operation):
+            await asyncio.sleep(delay)
         answer = self.answers.get(call.branch_id, Ok())
         if (
             call.operation is Operation.TRY
@@ -534,6 +539,25 @@ async def test_replay_avoids_an_instance_that_was_unreachable(site: Site) -> Non
 
     failed = Repaired(RepairOutcome.FAILED, "nothing serves dead", is_transient=True)
     assert sorted(results) == [*[Repaired(RepairOutcome.REPAIRED)] * 3, failed]
+
+
+@on_virtual_time
+async def test_replayed_poll_is_repaired_although_its_cancel_needs_no_retry(site: Site) -> None:
+    site.answers["a"] = Pending(b"page")
+    spec = Spec("x", "n", 60_000, b"1")
+    await site.coordinator.initiators.execute(spec, BRANCHES[:1], WaitUntil.PENDING)
+    site.answers["a"] = Refused("its row is missing")
+    await site.coordinator.operators.run_command("x", DecideCommand("ada", "r", Decision.CANCEL))
+    assert (await site.after(1)).stuck
+    site.answers["a"] = Pending(b"page")
+    site.delays = {Operation.TRY: 1, Operation.CANCEL: 3}
+
+    replay = asyncio.create_task(site.replay("a", Operation.TRY))
+    await asyncio.sleep(0.5)
+    await site.coordinator.operators.run_command("x", RetryCommand("bob", "impatient"))
+
+    assert await replay == Repaired(RepairOutcome.REPAIRED)
+    assert site.calls == ["TRY a", "CANCEL a", "TRY a", "CANCEL a"]
 
 
 @on_virtual_time

@@ -361,18 +361,16 @@ class Repairer:
                     fences = tuple((branch_id, fence) for _, fence in rows)
                     await self._driver.request(xid, Inspected(fences, diverged=branch_id))
                 else:
-                    with contextlib.suppress(NothingToChange):
-                        await self._driver.request(xid, PauseCommand(audit.actor, DIVERGED))
+                    await self._command(xid, PauseCommand(audit.actor, DIVERGED))
                 return Repaired(RepairOutcome.STUCK, f"{how}, which the participant has committed")
             case Ok():
                 if branch.state not in SETTLED and branch.stuck:
-                    with contextlib.suppress(NothingToChange):
-                        await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
+                    await self._command(xid, RetryCommand(audit.actor, audit.reason))
                 elif branch.stuck and operation is last_operation(branch.role, tx.decision):
                     await self._driver.request(xid, Inspected((), replayed=branch_id))
                 return Repaired(RepairOutcome.REPAIRED)
             case Pending() if is_poll:
-                await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
+                await self._command(xid, RetryCommand(audit.actor, audit.reason))
                 return Repaired(RepairOutcome.REPAIRED)
             case Pending():
                 return Repaired(RepairOutcome.PENDING)
@@ -395,6 +393,11 @@ class Repairer:
                     is_postponed = retry.failure is None
                     return Repaired(RepairOutcome.FAILED, reason, is_transient, is_postponed)
                 return await self._record_failure(tx, branch, reason)
+
+    async def _command(self, xid: str, command: PauseCommand | RetryCommand) -> None:
+        # During a replay, an operator may pause the transaction, or its retry may become due.
+        with contextlib.suppress(NothingToChange):
+            await self._driver.request(xid, command)
 
     async def _record_failure(self, tx: Transaction, branch: Branch, error: str) -> Repaired:
         """Make a settled branch stuck after its handler has failed, so that it can be skipped.
