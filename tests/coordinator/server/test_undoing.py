@@ -5,6 +5,7 @@ from trypact_coordinator.core.events import (
     Ok,
     PauseCommand,
     Pending,
+    Recovered,
     Refused,
     Reported,
     TimerFired,
@@ -39,7 +40,7 @@ def test_refunded_order_says_that_its_payment_had_succeeded() -> None:
         "Succeeded": "stock (not undone yet), pay (undone). Undoing a payment refunds it.",
         "No effect": "ship (refused)",
     }
-    assert "no courier; pay had succeeded before" in headline(order.tx, ())
+    assert "no courier; pay had succeeded;" in headline(order.tx, ())
     assert "Succeeded: stock (not undone yet)" in order.explain_after(1)
 
 
@@ -60,6 +61,21 @@ def test_try_without_an_answer_is_not_reported_as_without_effect() -> None:
     order = Scenario(STOCK).answers("stock", Operation.TRY, Unknown("timed out")).apply(CANCEL)
 
     assert list(facts(order)) == ["Not known"]
+
+
+def test_refusal_of_a_pending_payment_is_not_reported_as_without_effect() -> None:
+    order = unpaid_order().apply(Reported("pay", Operation.TRY, Refused("a wrong amount was paid")))
+    order.answers("pay", Operation.CANCEL, Ok())
+
+    assert facts(order)["No effect"] == "ship (never called)"
+    assert "Refused: pay, but an earlier call may have had an effect" in order.explain_after(1)
+
+
+def test_steps_that_a_restart_may_have_interrupted_are_not_reported_as_never_called() -> None:
+    order = Scenario(STOCK, PAY, SHIP).apply(Recovered(2)).apply(CANCEL)
+
+    assert list(facts(order)) == ["Not known"]
+    assert "whether stock, pay, ship had succeeded" in facts(order)["Not known"]
 
 
 def test_order_that_expires_during_a_pause_says_that_nothing_is_released() -> None:

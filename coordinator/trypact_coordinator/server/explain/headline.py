@@ -117,7 +117,7 @@ def _cancelled(tx: Transaction, paused_limits: Sequence[str]) -> str:
         text = f"Cancelled: {reason}"
     parts = [text]
     if paid := abridged(branch.spec.id for branch in tx.completed_pending_tries):
-        parts.append(f"{paid} had succeeded before")
+        parts.append(f"{paid} had succeeded")
     if tx.settled:
         parts += incomplete_branches(tx)
     elif until := end_of_pause(tx, paused_limits):

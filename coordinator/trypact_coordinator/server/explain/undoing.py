@@ -84,7 +84,7 @@ def undone_facts(tx: Transaction) -> Iterator[tuple[str, str]]:
     """Yield labelled texts on whether each step of a cancelled transaction had succeeded."""
     if tx.decision is not Decision.CANCEL:
         return
-    succeeded, unknown, without_effect = [], [], []
+    succeeded, unknown, refused_late, without_effect = [], [], [], []
     for branch in tx.branches:
         if branch.role not in CANCELLABLE:
             continue
@@ -93,11 +93,14 @@ def undone_facts(tx: Transaction) -> Iterator[tuple[str, str]]:
             succeeded.append(f"{branch.spec.id} ({progress})")
         elif why := _why_without_effect(tx, branch):
             without_effect.append(f"{branch.spec.id} ({why})")
+        elif _has_refused(tx, branch):
+            refused_late.append(branch)
         else:
             unknown.append(branch)
     refund = ". Undoing a payment refunds it." if tx.completed_pending_tries else ""
     yield "Succeeded", ", ".join(succeeded) + refund if succeeded else ""
     yield "Not known", _unknown_results(tx, unknown) if unknown else ""
+    yield "Refused", _late_refusals(refused_late) if refused_late else ""
     yield "No effect", ", ".join(without_effect)
 
 
@@ -110,16 +113,29 @@ def _unknown_results(tx: Transaction, branches: Sequence[Branch]) -> str:
     return f"{text} Only {participants} shows that."
 
 
+def _late_refusals(branches: Sequence[Branch]) -> str:
+    ids = ", ".join(branch.spec.id for branch in branches)
+    participants = abridged(dict.fromkeys(branch.spec.participant for branch in branches))
+    return (
+        f"{ids}, but an earlier call may have had an effect, such as a payment of a wrong amount. "
+        f"Only {participants} shows whether its Cancel has anything to undo."
+    )
+
+
 def _why_without_effect(tx: Transaction, branch: Branch) -> str:
-    """Return the evidence that a Try has not succeeded; "" without any."""
-    entries = [each for each in tx.timeline if each.branch_id == branch.spec.id]
-    if branch.state is BranchState.REFUSED or any(
-        each.operation is Operation.TRY and each.answer is AnswerKind.REFUSED for each in entries
-    ):
+    """Return the evidence that a Try has had no effect; "" without any."""
+    # A refused Try is in another state if the core cannot exclude an effect, and sends a Cancel.
+    if branch.state is BranchState.REFUSED:
         return "refused"
     is_lost = tx.is_lost or (tx.cancellation and tx.cancellation.cause is CancelCause.LOST_HISTORY)
+    has_answered = any(each.answer and each.branch_id == branch.spec.id for each in tx.timeline)
     is_uncalled = branch.state is BranchState.CANCELLED and not (branch.attempt or branch.fence)
-    return "never called" if is_uncalled and not is_lost else ""
+    return "never called" if is_uncalled and not (is_lost or has_answered) else ""
+
+
+def _has_refused(tx: Transaction, branch: Branch) -> bool:
+    refusal = (branch.spec.id, Operation.TRY, AnswerKind.REFUSED)
+    return any((each.branch_id, each.operation, each.answer) == refusal for each in tx.timeline)
 
 
 def _open_steps(tx: Transaction) -> list[Branch]:
