@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from trypact.v1 import registry_pb2
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.console import admin_api
-from trypact_coordinator.console.pages import history, overview
+from trypact_coordinator.console.pages import history, overview, transactions
 from trypact_coordinator.core.dependencies import new_branches
 from trypact_coordinator.core.events import Inspected, Recovered
 from trypact_coordinator.core.step import lost_transaction
@@ -112,6 +112,19 @@ async def test_waiting_orders_are_counted_and_are_not_delayed(
     assert "Waiting 2 Scheduled" in await browser.open("/transactions")
     assert "Waiting 1 Scheduled" in await browser.open("/transactions?view=all&q=a")
     assert "waits for its payment or its initiator is not delayed" in await browser.open("/")
+
+
+async def test_count_of_waiting_orders_is_an_upper_bound_beyond_the_first_page(
+    harness: Harness, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transactions, "PAGE_SIZE", 1)
+    for xid in ("a", "b"):
+        await place_unpaid_order(harness, xid)
+
+    page = await browser.open("/transactions?view=waiting")
+
+    assert "Waiting up to 2 Scheduled" in page
+    assert "1 more were waiting or had a failing Try" in page
 
 
 async def test_transaction_page_explains_it(browser: Browser, stuck: str) -> None:

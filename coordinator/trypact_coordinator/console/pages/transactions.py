@@ -132,9 +132,18 @@ async def _count_views(api: AdminApi, reading: Reading) -> dict[str, str]:
         # Only on a page does the coordinator tell waiting transactions from failing ones.
         size = PAGE_SIZE if view == "waiting" else 1
         found, _ = await _find(api, [VIEWS[view][1], reading.filter], size, is_counted=True)
-        if count := len(found.transactions) + found.remaining:
-            counts[view] = f"{count:,}{'+' if found.remaining >= REMAINING_COUNT_MAX else ''}"
+        if found.transactions or found.remaining:
+            counts[view] = _count_text(found, is_rest_exact=view != "waiting")
     return counts
+
+
+def _count_text(found: _Found, *, is_rest_exact: bool) -> str:
+    """Return the number of matches, or the bound of it that is certain."""
+    listed = len(found.transactions)
+    total = listed + found.remaining
+    if found.remaining >= REMAINING_COUNT_MAX:
+        return f"{total if is_rest_exact else listed:,}+"
+    return f"{total:,}" if is_rest_exact or not found.remaining else f"up to {total:,}"
 
 
 async def _find(
