@@ -16,7 +16,6 @@ from trypact_coordinator.journal import open_journal
 from tests.support.console import console_of, execute_until_stuck
 from tests.support.failing_pivot import Refunds
 from tests.support.harness import Harness, run_harness
-from tests.support.scripted_participant import ok
 from tests.support.unpaid_order import HOUR_US, pay, place_unpaid_order
 from tests.support.waiting import SECONDS_MAX
 
@@ -109,7 +108,6 @@ async def test_cancel_says_that_the_buyer_has_paid_meanwhile(
     page, waking = tabs
     cancel = await open_dialog(page, "Cancel")
     await expect(cancel).to_contain_text("If the buyer has paid, that means a refund.")
-    harness.participant.on("pay", "Try", ok())
     await send(await open_dialog(waking, "Wake"))
     await expect(waking.get_by_role("status")).to_contain_text("Woken.")
     await pay(harness)
