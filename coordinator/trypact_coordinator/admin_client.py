@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import grpc
 from google.protobuf.message_factory import GetMessageClass
 from trypact._protocol import health
-from trypact._protocol.channels import Channel, Connector, connect_timeout
+from trypact._protocol.channels import Channel, ConnectionFailed, Connector, connect_timeout
 from trypact._protocol.connection_faults import NO_RESPONSE
 from trypact._protocol.limits import SKIP_WAIT_MS
 from trypact._protocol.metadata import Metadata
@@ -52,6 +53,22 @@ class AdminApiError(Exception):
     def is_transient(self) -> bool:
         """Whether the coordinator is unreachable, overloaded or cut off from its journal."""
         return self.status in {*NO_RESPONSE, "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"}
+
+    @property
+    def may_have_run(self) -> bool:
+        """Whether the call may have had its effect despite this error."""
+        is_unsent = isinstance(self.__cause__, ConnectionFailed) and self.__cause__.is_unsent
+        return self.status in {*NO_RESPONSE, "DEADLINE_EXCEEDED"} and not is_unsent
+
+
+def after_retries(response: Any, errors: Iterable[AdminApiError]) -> Any:
+    """Return the response to a retried request, given the errors of its earlier attempts.
+
+    If one of them may have run, the effect that the retry has found counts as this command's own.
+    """
+    if hasattr(response, "is_unchanged") and any(error.may_have_run for error in errors):
+        response.is_unchanged = False
+    return response
 
 
 class AdminClient:
@@ -98,13 +115,17 @@ class AdminClient:
         either, because it has used its time.
         """
         *others, last = self._channels if is_idempotent else self._channels[:1]
+        errors: list[AdminApiError] = []
         for channel in others:
             try:
-                return self._send(channel, request, metadata, self._timeout_s)
+                return after_retries(
+                    self._send(channel, request, metadata, self._timeout_s), errors
+                )
             except AdminApiError as error:
                 if error.status not in NO_RESPONSE:
                     raise
-        return self._send(last, request, metadata, self._timeout_s)
+                errors.append(error)
+        return after_retries(self._send(last, request, metadata, self._timeout_s), errors)
 
     async def call_async(self, request: Any, metadata: Metadata) -> Any:
         """Send an idempotent request without blocking the event loop. Raises AdminApiError."""

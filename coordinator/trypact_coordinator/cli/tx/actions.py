@@ -223,8 +223,10 @@ def _call_each(
     responses, errors = [], []
     with connected(server, timeout) as client:
         for xid, request in requests:
+            rejected = f"transaction {xid} was not {failure}"
+            unanswered = f"transaction {xid} may have been changed"
             try:
-                responses.append(call(client, request, f"transaction {xid} was not {failure}"))
+                responses.append(call(client, request, rejected, if_unanswered=unanswered))
             except CommandError as error:
                 if renamed:
                     error.cause = error.cause.replace(*renamed, 1)

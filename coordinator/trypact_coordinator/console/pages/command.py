@@ -81,9 +81,11 @@ async def _run(site: Site, request: Request, form: Mapping[str, str]) -> Respons
     try:
         response = await site.api.call(sent)
     except AdminApiError as error:
-        # The form was valid, so the transaction has changed since it was read.
         problem = NOTHING_CHANGED if error.status == "INVALID_ARGUMENT" else rejection(error)
-        return _form(site, request, await _find_target(site, request), form, problem, 409)
+        if not error.is_transient:
+            # The form was valid, so the transaction has changed since it was read.
+            target = await _find_target(site, request)
+        return _form(site, request, target, form, problem, 409)
     if response.is_unchanged:
         return _form(site, request, await _find_target(site, request), form, NOTHING_CHANGED, 409)
     report = Report(xid, describe_effect(text, response.transaction), text.needs_calls)
