@@ -4,7 +4,7 @@ A view usually defines that function anew for each request. Inspecting it every 
 about a fifteenth of the request's CPU time, so the result is kept with the function's code.
 """
 
-from annotationlib import Format, get_annotations
+from annotationlib import Format, ForwardRef, get_annotations
 from collections.abc import Callable
 from types import CodeType, FunctionType
 from typing import NamedTuple
@@ -85,10 +85,11 @@ class StoreSignatures:
 
 
 def _annotations(function: FunctionType) -> dict[str, object]:
-    try:
-        return dict(function.__annotations__)
-    except NameError:
-        return dict(get_annotations(function, format=Format.STRING))
+    # A ForwardRef is equal only to those of the same function.
+    return {
+        name: each.evaluate(format=Format.STRING) if isinstance(each, ForwardRef) else each
+        for name, each in get_annotations(function, format=Format.FORWARDREF).items()
+    }
 
 
 def _value_type(function: Callable[..., object]) -> object:
