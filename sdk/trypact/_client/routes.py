@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Protocol
+lazy from asyncio import AbstractEventLoop
 lazy from concurrent.futures import Future
 
 lazy from google.protobuf.message import Message
@@ -107,6 +108,9 @@ class Embedded(Protocol):
 
     endpoints: dict[str, OpenStream]
     problem: str
+
+    @property
+    def loop(self) -> AbstractEventLoop: ...
 
     @property
     def own_address(self) -> str: ...

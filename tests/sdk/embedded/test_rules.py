@@ -265,6 +265,37 @@ async def test_order_with_blocking_handlers_settles_while_the_event_loop_is_bloc
             )
 
 
+async def test_slow_log_of_a_handlers_error_does_not_stop_the_coordinator(site: Site) -> None:
+    is_sending, is_sent = threading.Event(), threading.Event()
+
+    class Mail(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            is_sending.set()
+            is_sent.wait(2 * SECONDS_MAX)
+
+    buggy = trypact.Participant("buggy", fence=SqlAlchemyFence(site.books.engine))
+
+    @buggy.saga("step")
+    class Step:
+        def try_(self, call, db):
+            return None if is_sent.is_set() else 1 / 0
+
+        def cancel(self, call, db): ...
+
+    logger, mail = logging.getLogger("trypact.participant"), Mail(logging.ERROR)
+    async with site.worker(participants=[*site.participants(), buggy]) as pact:
+        logger.addHandler(mail)
+        step = trypact.saga("buggy.step", {})
+        failing = asyncio.create_task(pact.client.execute("order", [step]))
+        try:
+            await until(is_sending.is_set)
+            assert await asyncio.wait_for(view(pact, "buy", "1"), SECONDS_MAX) == "paid"
+        finally:
+            is_sent.set()
+            logger.removeHandler(mail)
+        assert (await failing).confirmed
+
+
 async def test_worker_with_a_locked_journal_uses_its_holder_and_then_replaces_it(
     site: Site,
 ) -> None:
