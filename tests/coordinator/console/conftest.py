@@ -5,9 +5,11 @@ from collections.abc import AsyncIterator, Iterator
 import httpx
 import pytest
 import pytest_asyncio
-from playwright import async_api
 from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.app import console
+
+# `make test` loads this file, but does not install Playwright.
+lazy from playwright import async_api
 
 from tests.support.console import Browser, execute_until_stuck
 from tests.support.harness import Harness, run_harness
