@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from trypact_coordinator.journal.sqlite.connection import connect_to_read, mapped_errors
 from trypact_coordinator.journal.url import database_of, sqlite_path
-lazy from trypact_coordinator.journal.mysql.database import MysqlDatabase
+lazy from trypact_coordinator.journal.mysql.maintenance import database_at
 lazy from trypact_coordinator.journal.postgres.database import PostgresDatabase
 
 
@@ -66,7 +66,7 @@ async def place_beside_fence(url: str) -> Place | None:
     if kind == "sqlite":
         fences, place = await asyncio.to_thread(_read_file, url, queries)
     else:
-        database = PostgresDatabase(url) if kind == "postgres" else MysqlDatabase(url)
+        database = PostgresDatabase(url) if kind == "postgres" else database_at(url)
         async with database.connected("trypact database check") as connection:
             fences = await connection.run(queries.fences.encode())
             if fences and kind == "mysql":

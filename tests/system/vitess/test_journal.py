@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 from trypact._protocol import limits
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost, RowLocked
+from trypact_coordinator.embedded.journal_place import place_beside_fence
 from trypact_coordinator.journal import copying, maintenance, open_journal
 from trypact_coordinator.journal.mysql.literals import bind
 from trypact_coordinator.journal.mysql.vitess import layout
@@ -174,6 +175,21 @@ async def test_start_rejects_wrong_urls(keyspaces: Keyspaces, opener: Opener) ->
     ):
         with pytest.raises(JournalUnavailable, match=problem):
             await opener(url).open("a")
+
+
+async def test_embedded_coordinator_recognises_a_fence_in_the_keyspace_of_its_journal(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    await opened(opener, "a")
+    assert await place_beside_fence(keyspaces.url) is None
+
+    keyspaces.sql("CREATE TABLE fence (not_after BIGINT PRIMARY KEY)")
+    try:
+        place = await place_beside_fence(keyspaces.url)
+    finally:
+        keyspaces.sql("DROP TABLE fence")
+
+    assert keyspaces.sql(place.query) == [(place.answer,)]
 
 
 async def test_suite_rejects_a_journal_that_has_been_used(
