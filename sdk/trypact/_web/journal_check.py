@@ -12,7 +12,9 @@ from functools import partial
 from typing import Any, cast
 
 from trypact._coordinator import EmbeddedCoordinator, Place, place_beside_fence
+from trypact._database.errors import driver_message, error_code
 from trypact._drivers.loaded_types import is_loaded_type
+from trypact._outage_log import OutageLog
 from trypact._participant.participant import Participant
 from trypact._threads import in_own_thread
 from trypact.errors import InvalidRequest
@@ -25,6 +27,8 @@ logger = logging.getLogger("trypact.coordinator")
 INTERVAL_S = 60.0
 # A worker starts after this time even if a database has not answered.
 _START_WAIT_S = 10.0
+# MySQL's answer in a database without a journal.
+_NO_SUCH_TABLE = 1146
 
 
 @asynccontextmanager
@@ -62,13 +66,14 @@ class _Check:
         self._participants = participants
         # The stores of the fences that are known to be elsewhere.
         self._elsewhere: set[object] = set()
+        self._outage_log = OutageLog(logger)
 
     async def find_problem(self) -> str:
         """Return "" unless both databases have answered, and are the same."""
         try:
             place = await place_beside_fence(self._url)
         except Exception as error:
-            logger.debug("the journal's database cannot be checked: %s", error)
+            self._warn("a participant", error)
             return ""
         if place is None:
             return ""
@@ -99,11 +104,19 @@ class _Check:
             is_async = table.database.dialect.is_async
             answer = await (greenlet_spawn(read) if is_async else in_own_thread(read_in_context))
         except Exception as error:
-            logger.debug("the database of %s cannot be checked: %s", participant.name, error)
+            if error_code(error) == _NO_SUCH_TABLE:
+                self._elsewhere.add(table)
+            else:
+                self._warn(participant.name, error)
             return False
-        if answer != place.answer:
+        # None proves nothing, because the term in MySQL's query may have ended just now.
+        if answer not in (None, place.answer):
             self._elsewhere.add(table)
         return answer == place.answer
+
+    def _warn(self, participant: str, error: Exception) -> None:
+        subject = f"cannot check whether the journal is in the database of {participant}"
+        self._outage_log.warn(subject, driver_message(error))
 
 
 def _answer(table: FenceTable, query: str) -> object:

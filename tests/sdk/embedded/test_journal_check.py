@@ -22,6 +22,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.real_time
 
 REFUSAL = r"in the database of the participant shop\..*Give the journal a database of its own"
+UNCHECKED = "cannot check whether the journal is in the database of"
 
 
 @pytest.fixture(params=["sqlite", "postgres", "mariadb", "mysql"])
@@ -84,7 +85,7 @@ def worker(site: Site, journal: str, fence: Any, *created: SqlAlchemyFence, **op
 
 
 async def test_worker_refuses_a_journal_only_in_a_database_of_its_own_participants(
-    site: Site, new_database, fence_at, tmp_path: Path
+    site: Site, new_database, fence_at, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     journal = new_database("journal")
     beside, apart = fence_at(other_spelling(journal, tmp_path)), fence_at(new_database("shop"))
@@ -92,6 +93,7 @@ async def test_worker_refuses_a_journal_only_in_a_database_of_its_own_participan
     # The fence beside the journal is that of another application.
     async with worker(site, journal, apart, apart, beside) as pact:
         await pact.client.ping()
+    assert UNCHECKED not in caplog.text
     with pytest.raises(errors.InvalidRequest, match=REFUSAL):
         async with worker(site, journal, {"a": apart, "b": beside}, database=lambda call: "a"):
             pass
@@ -157,12 +159,41 @@ async def test_coordinator_stops_when_a_later_migration_adds_the_fence_beside_it
 
 
 async def test_worker_starts_while_the_database_of_its_participant_is_down(
-    site: Site, postgres_url: str, fence_at
+    site: Site, postgres_url: str, fence_at, caplog: pytest.LogCaptureFixture
 ) -> None:
     down = make_url(postgres_url).set(database="missing").render_as_string(hide_password=False)
 
     async with worker(site, postgres_url, fence_at(down), fence_at(postgres_url)) as pact:
         await pact.client.ping()
+
+    assert f"{UNCHECKED} shop" in caplog.text
+
+
+async def test_check_warns_if_it_cannot_read_the_journal(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert await journal_check._Check(f"sqlite:///{tmp_path}/missing.db", []).find_problem() == ""
+
+    assert f"{UNCHECKED} a participant" in caplog.text
+
+
+async def test_check_is_repeated_if_a_term_has_ended_between_its_two_queries(
+    mariadb_url: str, fence_at, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fence = fence_at(mariadb_url)
+    fence.create_tables()
+    execute_in(mariadb_url, "CREATE TABLE coordinators AS SELECT 1 AS epoch, 'term' AS id")
+    check = journal_check._Check(mariadb_url, [trypact.Participant("shop", fence=fence)])
+
+    async def place_before_next_term(url: str) -> Any:
+        place = await place_beside_fence(url)
+        execute_in(url, "UPDATE coordinators SET epoch = 2, id = 'next'")
+        return place
+
+    monkeypatch.setattr(journal_check, "place_beside_fence", place_before_next_term)
+
+    assert await check.find_problem() == ""
+    assert "participant shop" in await check.find_problem()
 
 
 @pytest.mark.parametrize("name", LOCKING)
