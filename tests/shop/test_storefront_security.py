@@ -77,7 +77,11 @@ def test_form_of_another_account_never_runs_for_the_user_who_has_signed_in_since
     assert [each.status_code for each in responses] == [403, 200, 403]
     assert f"You opened that form as {first_name}, so nothing was changed" in responses[1].text
     assert RECIPIENT["address"] not in user.open("/addresses")
-    assert "You are signed out" in user.http.post("/sign-out", data={"form_token": of_first}).text
+    same_origin = {"sec-fetch-site": "same-origin"}
+    page = user.http.post("/sign-out", data={"form_token": of_first}, headers=same_origin).text
+    assert f"signed out as {first_name}. Another tab is signed in as {user.name}." in page
+    user.open("/addresses")
+    assert user.path == "/addresses"
 
 
 def test_tab_with_an_expired_form_signs_out_but_no_other_site_does(

@@ -84,7 +84,14 @@ class Accounts:
     async def _sign_out(self, visit: Visit) -> Response:
         """End all sign-ins of the page's account in this browser. Other accounts stay signed in."""
         request, sign_ins = visit.request, self._site.sign_ins
-        for area in AREAS.values():
-            if sign_ins.user_of(request, area).user_id == visit.user.user_id:
+        name = visit.opened_as or visit.user.name
+        users = {area: sign_ins.user_of(request, area) for area in AREAS.values()}
+        # On MySQL, one account can have signed in with several spellings of its name.
+        user_ids = {user.user_id for user in users.values() if user.name == name}
+        for area, user in users.items():
+            if user.user_id in user_ids:
                 sign_ins.end(request, area)
+        if visit.user.user_id not in {0, *user_ids}:
+            notice = f"You are signed out as {name}. Another tab is signed in as {visit.user.name}."
+            return visit.redirect(area_of(request.url.path).home, notice)
         return visit.redirect("/", f"You are signed out of the {area_of(request.url.path).name}.")

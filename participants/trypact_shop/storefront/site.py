@@ -70,12 +70,14 @@ class Visit:
 
     Attributes:
         form: the values that were sent.
+        opened_as: the name of the user who has opened the form; empty for a guest.
         problem: why the form was rejected. The page shows it beside the form with its values.
     """
 
     request: Request
     user: User
     form: FormData = field(default_factory=FormData)
+    opened_as: str = ""
     problem: str = ""
 
     def text(self, name: str) -> str:
@@ -169,8 +171,8 @@ class Site:
         page's forms. When it raises an error that the user can correct, `show` renders the page
         again with the problem and the values of the form. A double click runs a form once, unless
         `counts_clicks` or `is_public` is set. With `accepts_expired`, `act` needs no token if the
-        browser reports this site as the form's origin, and gets no values then. A form never runs
-        for another account than the one that has opened it, unless `changes_account` is set.
+        browser reports this site as the form's origin. A form never runs for another account than
+        the one that has opened it, unless `changes_account` is set.
         """
         if act is not None and not is_public and not counts_clicks:
             act = partial(self._act_once, act)
@@ -189,7 +191,7 @@ class Site:
                 return self._replies.take(request) or await run(visit, show)
             is_accepted = accepts_expired and request.headers.get("sec-fetch-site") == "same-origin"
             try:
-                rejection = None if is_accepted else await check_form(visit)
+                rejection = await check_form(visit, needs_token=not is_accepted)
                 response = rejection or await run(visit, partial(_act_or_show, act, show))
             except AioRpcError as error:
                 response = await self.show_rpc_error(request, error)
@@ -198,7 +200,7 @@ class Site:
         return Route(path, serve, methods=["GET", "POST"] if act else ["GET"])
 
     async def _check_form(
-        self, visit: Visit, *, is_public: bool, changes_account: bool
+        self, visit: Visit, *, is_public: bool, changes_account: bool, needs_token: bool
     ) -> Response | None:
         """Read a form; return the response that rejects it, if any."""
         request = visit.request
@@ -206,7 +208,8 @@ class Site:
             return _to_sign_in(visit, "You are signed out, so nothing was changed.")
         visit.form = await request.form(max_fields=FIELDS_MAX, max_part_size=FIELD_BYTES_MAX)
         name = self._tokens.user_of(request, visit.text(TOKEN_FIELD))
-        if name is None or not (name or is_public):
+        visit.opened_as = name or ""
+        if needs_token and (name is None or not (name or is_public)):
             expired = "The form has expired, so nothing was changed. Open its page again."
             return await self.show_error(request, 403, expired)
         has_guest = not (name and visit.user.user_id)
