@@ -102,6 +102,23 @@ def test_tab_of_a_buyer_changes_nothing_for_the_buyer_who_has_signed_in_since(
     assert (tab.path, tab.status) == (first.path, 200)
 
 
+def test_older_checkout_does_not_ask_for_an_order_that_another_tab_has_placed(
+    user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    user.post("/cart", sku_id=str(goods.sku_id), add="1")
+    older = copy(user)
+    for tab in (older, user):
+        tab.open("/checkout")
+    user.click("Place order", **RECIPIENT)
+    wait_for("the cart is empty", lambda: "cart is empty" in user.open("/cart"), TIMEOUT)
+
+    older.click("Place order", **RECIPIENT)
+
+    assert "If you have ordered them in another tab" in older.notice()
+    goods.wait_for_stock((9, 1, 0))
+
+
 def test_double_click_runs_each_command_of_a_buyer_once_beside_the_tabs_of_the_staff(
     cluster: ShopCluster, clicker: DoubleClicker, goods: Buyer
 ) -> None:

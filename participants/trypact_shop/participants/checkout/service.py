@@ -191,6 +191,14 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         Raises PreconditionFailed if the token or the cart differs from the preview, and the errors
         of `_recipient`.
         """
+        changed_cart = "the cart has changed, so the order was not placed"
+        selected = {item.sku_id: item.quantity for item in cart if item.selected}
+        if not selected:
+            raise PreconditionFailed(
+                changed_cart,
+                for_user="These goods are no longer selected in your cart, so this page has placed "
+                "no order. If you have ordered them in another tab, you find them in your orders",
+            )
         order = order_pb2.SubmitOrderRequest.FromString(preview or b"")
         if not (preview and hmac.compare_digest(order.request_id.encode(), request.token.encode())):
             raise PreconditionFailed(
@@ -199,9 +207,8 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
                 for_user="This checkout has expired, or you have opened another one, so the "
                 "order was not placed. Check the price, and place the order again",
             )
-        selected = {item.sku_id: item.quantity for item in cart if item.selected}
         if selected != {line.sku_id: line.quantity for line in order.lines}:
-            raise PreconditionFailed("the cart has changed, so the order was not placed")
+            raise PreconditionFailed(changed_cart)
         order.extra, order.buyer_comment = request.extra, request.buyer_comment
         order.invoice_title, order.client_type = request.invoice_title, request.client_type
         order.source, order.marketplace = request.source, request.marketplace
