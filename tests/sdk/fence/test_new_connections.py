@@ -158,6 +158,20 @@ def test_probe_for_vitess_leaves_the_applications_transaction_alone(
     assert errors == []
 
 
+def test_listener_for_errors_does_not_see_the_probe_of_a_new_outbox(
+    proxied: tuple[Engine, Proxy],
+) -> None:
+    engine, proxy = proxied
+    errors, proxy.captured = [], bytearray()
+    event.listen(engine, "handle_error", errors.append)
+
+    with engine.begin() as connection:
+        Outbox().require_unsharded(connection)
+
+    assert PROBE in proxy.captured
+    assert errors == []
+
+
 def test_probe_for_vitess_is_repeated_after_an_outage(proxied: tuple[Engine, Proxy]) -> None:
     engine, proxy = proxied
 
