@@ -59,6 +59,7 @@ def test_coordinator_manifest_opens_no_port_to_all_pods() -> None:
 def test_orders_manifest_has_each_variable_that_production_needs() -> None:
     _, container = container_of("orders.yaml")
     page = (ROOT / "docs/how-to/deploy.md").read_text()
-    needed = re.findall(r"^\| `(TRYPACT_\w+)`(?:, in Python)? \|", page, re.MULTILINE)
+    _, table = page.split("| variable | example |")
+    needed = re.findall(r"^\| `(TRYPACT_\w+)`(?:, in Python)? \|", table, re.MULTILINE)
 
     assert {each["name"] for each in container["env"]} == {"ORDERS_DATABASE", *needed}
