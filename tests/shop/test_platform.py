@@ -56,7 +56,7 @@ def test_platform_sees_how_the_money_of_orders_is_divided(
 
     page = platform.open("/platform/settlements")
 
-    rows = re.findall(r"<tr><td>(\d+) .*?</td><td>(.*?)</td><td>(.*?)</td><td>(.*?)</td>", page)
+    rows = re.findall(r"<tr><td>(\d+) .*?</td>" + 3 * r'<td class="money">(.*?)</td>', page)
     assert rows[:2] == [
         ("1000002", "−¥10.00", "¥9.50", "¥0.50"),
         ("1000001", "−¥10.00", "¥9.50", "¥0.50"),
