@@ -15,7 +15,7 @@ from trypact_coordinator.embedded.journal_place import place_beside_fence
 from trypact_coordinator.journal import copying, maintenance, open_journal
 from trypact_coordinator.journal.mysql.literals import bind
 from trypact_coordinator.journal.mysql.vitess import layout
-from trypact_coordinator.journal.mysql.vitess.database import QUERIES
+from trypact_coordinator.journal.mysql.vitess.database import QUERIES, VitessDatabase
 from trypact_coordinator.journal_conformance.audit import pause, targets
 from trypact_coordinator.journal_conformance.contract import store_closed
 from trypact_coordinator.journal_conformance.database import ScratchKeyspace, UnsuitableDatabase
@@ -30,7 +30,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
 )
 from trypact_coordinator.ports import Journal, Query, Term, WriteStatus
 
-from tests.support.servers.vitess import Shard, VitessCluster, sharded_by_hash
+from tests.support.servers.vitess import Shard, Tablet, VitessCluster, sharded_by_hash
 from tests.support.waiting import until, wait_until
 from tests.system.vitess.keyspaces import SHARDED_TABLES, VSCHEMA, Keyspaces, on_server
 
@@ -131,6 +131,39 @@ async def test_start_rejects_a_shard_without_a_mark(opener: Opener, monkeypatch)
     monkeypatch.setattr(layout, "MARKS", layout.MARKS[:1])
     with pytest.raises(JournalUnavailable, match=r"shard history/\S+ is too small"):
         await journal.open("a")
+
+
+async def test_start_and_takeover_do_not_depend_on_the_number_of_marks(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    """A tablet returns at most 10,000 rows."""
+    (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+    await holder.close()
+    rows = ",".join(f"({slot}, '{layout.MARKS[0]}', 0, 0)" for slot in range(100, 10_101))
+    keyspaces.sql(f"INSERT INTO marks (slot, xid, epoch, number) VALUES {rows}")
+
+    assert set(await successor.cluster.take_over(99)) == set(term.shards)
+    assert not (await opened(opener, "c"))[1].loss
+
+
+async def test_starts_reuse_the_marks_of_ended_terms(keyspaces: Keyspaces, opener: Opener) -> None:
+    async def fail() -> None:
+        raise JournalUnavailable("a shard is down")
+
+    lasting, _ = await opened(opener, "lasting")
+    for _ in range(4):
+        failing = opener()
+        failing._writer._insert_marks = fail
+        with pytest.raises(JournalUnavailable, match="a shard is down"):
+            await failing.open("a")
+        journal, term = await opened(opener, "a")
+        await store(journal, [created(f"x{term.epoch}")])
+        await journal.close()
+    await store(lasting, map(created, XIDS))
+
+    assert not term.loss
+    assert keyspaces.sql("SELECT count(*) FROM marks") == [(3 * len(layout.MARKS),)]
+    assert keyspaces.sql("SELECT count(*) FROM last_marks") == [(2,)]
 
 
 @pytest.mark.parametrize(("column", "kind"), [("state", "xxhash"), ("xid", "binary_md5")])
@@ -260,9 +293,37 @@ async def test_audit_entry_is_not_stored_without_its_record(
     assert sorted(await targets(journal)) == sorted(XIDS)
 
 
-@pytest.mark.parametrize("is_taken_over", [False, True])
+async def test_audited_record_is_retried_when_a_shard_cannot_prepare_it(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    """A tablet rejects it with the same error while a resharding switches its traffic."""
+    journal, _ = await opened(opener, "a")
+    await store(journal, [record := created("x")])
+    paused, shard, control = write(pause(record)), keyspaces.shards[1], keyspaces.cluster.control
+
+    def promote(tablet: Tablet, policy: str) -> None:
+        """A tablet reads the policy only when it becomes the primary."""
+        control("SetKeyspaceDurabilityPolicy", f"--durability-policy={policy}", "history")
+        control("PlannedReparentShard", f"--new-primary={tablet.alias}", f"history/{shard.name}")
+        keyspaces.cluster.wait_for(shard)
+
+    promote(shard.replica, "none")
+    try:
+        appended = await journal.append([paused, write(created("y"))])
+        with pytest.raises(JournalUnavailable, match=r"resharding.*semisynchronous replication"):
+            await opened(opener, "b")
+    finally:
+        promote(shard.primary, "semi_sync")
+
+    assert appended.statuses == (WriteStatus.LOCKED, APPLIED)
+    assert (await journal.append([paused])).statuses == (APPLIED,)
+    assert await targets(journal) == ["x"]
+
+
+# The second start reuses the marks of the term that has prepared the commit.
+@pytest.mark.parametrize("starts", [0, 1, 2])
 async def test_prepared_commit_that_vitess_runs_again_overwrites_no_later_record(
-    keyspaces: Keyspaces, opener: Opener, is_taken_over: bool
+    keyspaces: Keyspaces, opener: Opener, starts: int
 ) -> None:
     journal, _ = await opened(opener, "a")
     await store(journal, records := [created(xid) for xid in XIDS])
@@ -273,7 +334,7 @@ async def test_prepared_commit_that_vitess_runs_again_overwrites_no_later_record
     with pytest.raises(JournalUnavailable):
         await store(journal, map(pause, records))
     del journal._with_retry
-    if is_taken_over:
+    for _ in range(starts):
         await journal.close()
         journal, _ = await opened(opener, "b")
     later = [decided(created(xid)) for xid in keyspaces.stored_xids()[1]]
@@ -479,6 +540,29 @@ async def test_cleanup_of_fences_gets_no_decisions_from_a_restored_shard(
         await journal.decisions(XIDS)
 
 
+@pytest.mark.parametrize("lost_record", ["first", "decision"])
+@pytest.mark.parametrize("is_own", [True, False])
+async def test_idle_coordinator_loads_nothing_from_a_restored_shard(
+    keyspaces: Keyspaces, opener: Opener, lost_record: str, is_own: bool
+) -> None:
+    (first, _), (other, _) = await opened(opener, "a"), await opened(opener, "b")
+    records = [created(xid) for xid in XIDS]
+    if lost_record == "decision":
+        await store(first, records)
+        records = map(decided, records)
+    with restored(keyspaces.shards[1]):
+        await store(first, records)
+        xid = keyspaces.stored_xids()[1][0]
+        if not is_own:
+            await first.close()
+            await other.cluster.take_over(99)
+
+    with pytest.raises(JournalUnavailable, match="one of its shards lacks"):
+        await (first if is_own else other).load(xid)
+
+    assert "one of its shards lacks" in (await opened(opener, "c"))[1].loss
+
+
 async def test_transactions_that_a_restore_has_opened_again_are_resumed(
     keyspaces: Keyspaces, opener: Opener
 ) -> None:
@@ -498,13 +582,20 @@ async def test_transactions_that_a_restore_has_opened_again_are_resumed(
     assert await in_flight(journal, term.shards) == sorted(keyspaces.stored_xids()[0])
 
 
+@pytest.mark.parametrize("failing", [None, "open_shards", "report_loss", "restore_shards"])
 async def test_epoch_is_not_used_again_when_the_leases_were_restored(
-    keyspaces: Keyspaces, opener: Opener
+    keyspaces: Keyspaces, opener: Opener, monkeypatch, failing: str | None
 ) -> None:
+    """A start that fails at one of its queries leaves the evidence for the next one."""
     with restored(keyspaces.leases):
         first, lost_term = await opened(opener, "a")
         await store(first, map(created, XIDS))
         await first.close()
+    if failing:
+        with monkeypatch.context() as patch:
+            patch.setitem(VitessDatabase.sql, failing, b"SELECT missing FROM term")
+            with pytest.raises(JournalUnavailable, match="missing"):
+                await opened(opener, "b")
 
     journal, term = await opened(opener, "b")
 

@@ -34,10 +34,11 @@ VEXPLAIN PLAN SELECT 1 FROM {table};
 SHOW VSCHEMA VINDEXES ON `{keyspace}`.{table};
 
 -- name: all_shards
-VEXPLAIN QUERIES SELECT 1 FROM marks;
+-- VEXPLAIN QUERIES runs its statement, so this query and the next one select no row.
+VEXPLAIN QUERIES SELECT 1 FROM marks WHERE slot < 0;
 
 -- name: shards_with_marks
-VEXPLAIN QUERIES SELECT 1 FROM marks WHERE xid IN (%(xids)s);
+VEXPLAIN QUERIES SELECT 1 FROM marks WHERE slot < 0 AND xid IN (%(xids)s);
 
 -- name: has_marks
 SELECT 1 FROM information_schema.tables
@@ -45,49 +46,68 @@ WHERE table_schema = database() AND table_name = 'last_marks';
 
 -- name: create_marks
 CREATE TABLE IF NOT EXISTS marks (
-    epoch bigint,
+    slot int,
     xid varchar(128),
+    epoch bigint NOT NULL,
     number bigint NOT NULL,
     is_taken_over boolean NOT NULL DEFAULT false,
-    PRIMARY KEY (epoch, xid)
+    PRIMARY KEY (slot, xid),
+    KEY marks_epoch (epoch)
 ) {table_options};
 CREATE TABLE IF NOT EXISTS last_marks (
     epoch bigint PRIMARY KEY,
+    slot int NOT NULL UNIQUE,
     number bigint NOT NULL
 ) {table_options};
 
+-- name: used_slots
+SELECT slot FROM last_marks WHERE number >= 0 OR epoch IN (SELECT epoch FROM coordinators);
+
+-- name: reserve_slot
+-- The number is negative until the marks exist. The row replaces that of a start that has failed.
+REPLACE INTO last_marks (epoch, slot, number) VALUES (%(lease_epoch)s, %(slot)s, -1);
+
 -- name: insert_marks
-INSERT INTO marks (xid, epoch, number) VALUES %(marks)s;
+-- For the NULL, see `advance_marks`.
+INSERT INTO marks (slot, xid, epoch, number) VALUES %(marks)s
+ON DUPLICATE KEY UPDATE
+    epoch = if(epoch < VALUES(epoch), VALUES(epoch), NULL), number = 0, is_taken_over = false;
 
 -- name: begin_marks
 -- The marks of a new term show the loss of all earlier commits.
-INSERT INTO last_marks (epoch, number) VALUES (%(lease_epoch)s, 0);
+UPDATE last_marks SET number = 0 WHERE epoch = %(lease_epoch)s;
 DELETE FROM last_marks WHERE epoch < %(lease_epoch)s
     AND epoch NOT IN (SELECT epoch FROM coordinators UNION SELECT holder FROM shards);
 
 -- name: advance_marks
 -- If a prepared commit loses its session, its tablet runs its statements again after the next
--- restart, when they could overwrite later records. The NULL makes them fail then. The marks of
--- ended terms are kept for that purpose.
-UPDATE marks SET number = if(number < %(number)s AND NOT is_taken_over, %(number)s, NULL)
-WHERE epoch = %(lease_epoch)s;
+-- restart, when they could overwrite later records. The NULL makes them fail then. That needs a
+-- row, so the marks of an ended term are not deleted, but reused by the next term in their slot.
+UPDATE marks SET number = if(
+    epoch = %(lease_epoch)s AND number < %(number)s AND NOT is_taken_over, %(number)s, NULL
+) WHERE slot = %(slot)s;
 
 -- name: save_mark
 UPDATE last_marks SET number = %(number)s WHERE epoch = %(lease_epoch)s AND number < %(number)s;
 
--- name: read_marks
-SELECT epoch, number FROM last_marks;
-SELECT epoch, count(*), min(number) FROM marks WHERE epoch IN (SELECT epoch FROM last_marks)
-GROUP BY epoch;
+-- name: saved_marks
+SELECT epoch, number FROM last_marks WHERE number >= 0;
+
+-- name: stored_marks
+SELECT epoch, count(*), min(number) FROM marks GROUP BY epoch;
 
 -- name: is_marked
-SELECT 1 FROM last_marks WHERE epoch = %(epoch)s;
+-- The lock makes it read past the snapshot of its transaction.
+SELECT 1 FROM last_marks WHERE epoch = %(epoch)s LOCK IN SHARE MODE;
 
 -- name: newest_marked_epoch
 SELECT coalesce(max(epoch), 0) FROM marks;
 
--- name: advance_epoch
-UPDATE term SET epoch = %(epoch)s WHERE id = 1 AND epoch < %(epoch)s;
+-- name: lacks_epoch
+SELECT 1 FROM term WHERE id = 1 AND epoch < %(epoch)s;
+
+-- name: advance_lost_epoch
+UPDATE term SET epoch = %(epoch)s, lost_epoch = %(epoch)s WHERE id = 1 AND epoch < %(epoch)s;
 
 -- name: report_loss
 DELETE FROM coordinators;
@@ -102,7 +122,7 @@ INSERT INTO shards (id, holder) VALUES %(shards)s ON DUPLICATE KEY UPDATE id = i
 
 -- name: take_over_shards
 -- It first waits until the last batches of the former holders have ended on all servers.
-UPDATE marks SET is_taken_over = true WHERE epoch IN (%(holders)s);
+UPDATE /*+ INDEX(marks marks_epoch) */ marks SET is_taken_over = true WHERE epoch IN (%(holders)s);
 UPDATE shards FORCE INDEX (PRIMARY) SET holder = %(lease_epoch)s
 WHERE id IN (%(shards)s) AND holder IN (%(holders)s);
 

@@ -11,6 +11,7 @@ from trypact_coordinator.journal.clustered.database import Row
 from trypact_coordinator.journal.mysql.connection import MysqlConnection
 from trypact_coordinator.journal.mysql.database import SESSION, SQL, MysqlDatabase
 from trypact_coordinator.journal.schema import Upgrade, load_queries
+from trypact_coordinator.logs import Logger
 
 _QUOTED_NAME = re.compile(r'"(\w+)"')
 _SELECT = re.compile(rb"[\s(]*SELECT")
@@ -18,9 +19,18 @@ _SELECT = re.compile(rb"[\s(]*SELECT")
 _OWN_RESULT = b" /*vt+ CONSOLIDATOR=disabled */"
 # A tablet appends the statement and its values, which contain payloads, to each error.
 _STATEMENT_IN_ERROR = re.compile(r" \(CallerID: |: Sql: | during query: ")
-# No retry can send or prepare such a commit, so its record must not block the others.
-_REJECTED_RECORD = re.compile(r"message larger than max|semi-sync is not")
-_DATA_TOO_LONG = 1406
+# No retry can send such a commit, so its record must not block the others.
+_TOO_LARGE = "message larger than max"
+# A tablet gives this reason for both of the causes below, of which only the first ends by itself.
+# So the record is treated like one whose row is locked: it is retried, and the others pass it.
+_NOT_PREPARED = "semi-sync is not"
+_NOT_PREPARED_CAUSES = (
+    "a shard of the journal cannot prepare a commit. If a resharding is switching its traffic, "
+    "retry afterwards; otherwise give each shard semisynchronous replication"
+)
+_DATA_TOO_LONG, _LOCK_WAIT_TIMEOUT = 1406, 1205
+
+log = Logger(__name__)
 
 
 def _with_backticks(sql: str) -> str:
@@ -65,7 +75,10 @@ class VitessConnection(MysqlConnection):
     def _meaning_of(self, error: MySQLError) -> tuple[int, str]:
         code, message = super()._meaning_of(error)
         message = _STATEMENT_IN_ERROR.split(message, maxsplit=1)[0]
-        return _DATA_TOO_LONG if _REJECTED_RECORD.search(message) else code, message
+        if _NOT_PREPARED in message:
+            log.warning(_NOT_PREPARED_CAUSES, error=message)
+            return _LOCK_WAIT_TIMEOUT, f"{_NOT_PREPARED_CAUSES} ({message})"
+        return _DATA_TOO_LONG if _TOO_LARGE in message else code, message
 
 
 class VitessDatabase(MysqlDatabase):

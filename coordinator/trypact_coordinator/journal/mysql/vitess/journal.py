@@ -9,12 +9,12 @@ from typing import Any
 from msgspec.structs import astuple
 
 from trypact_coordinator.audit import AuditEntry, AuditRow
-from trypact_coordinator.core.errors import HeldElsewhere
+from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, OwnershipLost
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.journal.mysql.journal import MysqlJournal
 from trypact_coordinator.journal.mysql.search import GroupSearch
 from trypact_coordinator.journal.mysql.vitess.database import VitessDatabase
-from trypact_coordinator.journal.mysql.vitess.writer import VitessWriter
+from trypact_coordinator.journal.mysql.vitess.writer import VitessWriter, missing_marks
 from trypact_coordinator.journal.outcome import OutcomeRow, outcome_rows
 from trypact_coordinator.journal.row import Row
 from trypact_coordinator.journal.sql_journal import Pool
@@ -86,7 +86,20 @@ class VitessJournal(MysqlJournal):
             if shard not in held:
                 # The row may have been read before the last commits of its former holder.
                 rows = await self.fetch("stored", {"xid": xid})
+        await self._require_marks()
         return await self._loaded(*rows[0][:3]) if rows else None
+
+    async def _require_marks(self) -> None:
+        """Report a loss and raise JournalUnavailable if a read may have used a restored shard."""
+        writer = self._writer
+        expected = writer.expected_marks(await self.fetch("saved_marks", {}))
+        if missing_marks(expected, await self.fetch("stored_marks", {})):
+            try:
+                # The check is repeated under the lease, so that the loss is reported only once.
+                await self._when_unlocked(lambda: writer.with_lease(writer.advance_marks))
+            except OwnershipLost as error:
+                # The next heartbeat ends the term.
+                raise JournalUnavailable(str(error)) from error
 
     async def _read_flushed(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
         """Check the marks too, because the fences are cleaned up by these rows."""

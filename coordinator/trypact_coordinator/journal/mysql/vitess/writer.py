@@ -4,14 +4,18 @@ Each coordinator has at least one mark on every shard, and each of its batches w
 its commit to all of them. Its heartbeats save the last acknowledged number beside the leases. A
 batch first compares the marks of all coordinators with these numbers, so it decides nothing on a
 shard that was restored from an older copy.
+
+A term's marks are the rows of one slot. A later term reuses the slot once the term has neither a
+lease nor shards, so the table grows only with the number of simultaneous coordinators.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from itertools import count
 from typing import Any, cast
 
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
-from trypact_coordinator.journal.clustered.database import Connection, InvalidRecord, Row
+from trypact_coordinator.journal.clustered.database import Connection, Row
 from trypact_coordinator.journal.location import Location
 from trypact_coordinator.journal.mysql.vitess.database import VitessConnection
 from trypact_coordinator.journal.mysql.vitess.layout import MARKS, require_layout
@@ -31,6 +35,7 @@ class VitessWriter(MysqlWriter):
     # The numbers of the last commit that has written the marks, of the last such commit that has
     # succeeded, and of the last one that is saved beside the leases.
     _written_mark = _acknowledged_mark = _saved_mark = 0
+    _slot = 0
 
     async def open(
         self,
@@ -44,12 +49,8 @@ class VitessWriter(MysqlWriter):
             await self.with_lease(self._insert_marks)
             await self.run_with_lease("begin_marks", {})
             await self.run(self.settings, None)
-        except BaseException as error:
+        except BaseException:
             await self.close()
-            if isinstance(error, InvalidRecord):
-                raise JournalUnavailable(
-                    f"each shard of the journal needs semisynchronous replication: {error}"
-                ) from error
             raise
         return term
 
@@ -65,10 +66,18 @@ class VitessWriter(MysqlWriter):
             self._acknowledged_mark = self._saved_mark = 0
             yield location
 
+    async def _join(self, member: Mapping[str, Any], shards: Sequence[int]) -> None:
+        await super()._join(member, shards)
+        # This commit has locked the term, so no other start chooses a slot meanwhile.
+        used = {slot for (slot,) in await self.run_named("used_slots")}
+        self._slot = next(slot for slot in count() if slot not in used)
+        await self.run_named("reserve_slot", slot=self._slot)
+
     async def _insert_marks(self) -> None:
         # This commit also proves that the shards can prepare the commit of an audit entry.
         await self.run_named("commit_in_two_phases")
-        await self.run_named("insert_marks", marks=[(xid, self.epoch, 0) for xid in MARKS])
+        marks = [(self._slot, xid, self.epoch, 0) for xid in MARKS]
+        await self.run_named("insert_marks", marks=marks)
 
     async def with_lease[ResultT](self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         try:
@@ -84,30 +93,46 @@ class VitessWriter(MysqlWriter):
         if lost := await self._lost_marks():
             raise _ShardIsBehind(lost)
         self._written_mark = self.commits
-        await self.run_named("advance_marks", number=self.commits)
+        await self.run_named("advance_marks", slot=self._slot, number=self.commits)
 
     async def _lost_marks(self) -> str:
         """Describe an acknowledged commit that a shard lacks; "" if there is none."""
-        *_, saved, marks = await self.connection.results(self._database.sql["read_marks"], {})
-        found = {epoch: number for epoch, count, number in marks if count == len(MARKS)}
-        for epoch, number in saved:
-            expected = max(number, self._acknowledged_mark if epoch == self.epoch else 0)
-            # A coordinator that starts may have deleted the number since it was read.
-            if found.get(epoch, -1) < expected and await self.run_named("is_marked", epoch=epoch):
-                return f"one of its shards lacks commit {expected} of epoch {epoch}"
+        query = b";".join(self._database.sql[name] for name in ("saved_marks", "stored_marks"))
+        *_, saved, stored = await self.connection.results(query, {})
+        for epoch, number in missing_marks(self.expected_marks(saved), stored):
+            # Coordinators that start may have reused the slot since the number was read.
+            if await self.run_named("is_marked", epoch=epoch):
+                return f"one of its shards lacks commit {number} of epoch {epoch}"
         return ""
+
+    def expected_marks(self, saved: Sequence[Row]) -> dict[int, int]:
+        """Return the last acknowledged commit of each epoch, from the rows of `saved_marks`."""
+        return {
+            epoch: max(number, self._acknowledged_mark if epoch == self.epoch else 0)
+            for epoch, number in saved
+        }
 
     async def _lost_terms(self) -> str:
         """Describe a term that only the shards have; "" if there is none."""
         ((epoch,),) = await self.run_named("newest_marked_epoch")
-        is_lost = await self.run_named("advance_epoch", epoch=epoch)
+        is_lost = await self.run_named("lacks_epoch", epoch=epoch)
         return f"the keyspace of its leases lacks epoch {epoch}" if is_lost else ""
 
     async def _save_loss(self, parameters: Mapping[str, Any]) -> None:
-        # No coordinator would resume an open transaction whose row in `shards` is missing.
-        if shards := await self.run_named("open_shards"):
-            await self.run_named("restore_shards", shards=[(shard, 0) for (shard,) in shards])
-        await super()._save_loss(parameters)
+        """Save the loss and its repairs in one commit, because the repairs remove its evidence."""
+        # The scan may take longer than a transaction of the writer is allowed to.
+        async with await self._database.connect("trypact loss") as reader:
+            ((epoch,),) = await reader.run_named("newest_marked_epoch")
+            shards = [(shard, 0) for (shard,) in await reader.run_named("open_shards")]
+
+        async def save() -> None:
+            await self.run_named("report_loss", **parameters)
+            await self.run_named("advance_lost_epoch", epoch=epoch)
+            # No coordinator would resume an open transaction whose row in `shards` is missing.
+            if shards:
+                await self.run_named("restore_shards", shards=shards)
+
+        await self.connection.atomically(save)
 
     async def take_over_shards(self, limit: int | None) -> None:
         # After a resharding, the wait for the marks could miss a shard.
@@ -129,3 +154,9 @@ class VitessWriter(MysqlWriter):
                 await self._save_mark()
         finally:
             await super().close()
+
+
+def missing_marks(expected: Mapping[int, int], stored: Sequence[Row]) -> list[tuple[int, int]]:
+    """Return the expected (epoch, number) that the rows of `stored_marks` lack on any shard."""
+    found = {epoch: number for epoch, marks, number in stored if marks == len(MARKS)}
+    return [(epoch, number) for epoch, number in expected.items() if found.get(epoch, -1) < number]
