@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
@@ -13,13 +14,14 @@ from trypact._participant.calls.transient import is_transient
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence
 from trypact.fence._inspection import InspectQuery
+from trypact.inbox import Consumer, Delivery, Inbox, _consumer
 from trypact.outbox import Delivered, Message, Outbox, Relay, outbox_table
 from trypact.testing import conformance
 
 from tests.support.cleanup import CLOSED, clean_up
 from tests.support.servers.vitess import ONE_SHARD, TWO_SHARDS, VitessCluster, sharded_by_hash
 from tests.support.waiting import wait_until
-from tests.system.vitess.bank import DRIVERS, EVENTS, Bank, Service, debit
+from tests.system.vitess.bank import DRIVERS, EVENTS, WAYS, Bank, Service, debit
 
 pytestmark = [pytest.mark.mysql, pytest.mark.vitess, pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -134,6 +136,54 @@ def test_sharded_outbox_is_rejected(bank: Bank, engine: sa.Engine) -> None:
         Outbox().create_tables(connection)
     with is_rejected():
         asyncio.run(Relay(engine, Outbox(), Recorder()).drain())
+
+
+@pytest.mark.parametrize("failing", [0, 1])
+def test_outage_of_a_shard_uses_up_no_attempts_of_a_message(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch, failing: int
+) -> None:
+    """The first shard also receives the SET that precedes the handler."""
+    monkeypatch.setattr(_consumer, "OUTAGE_DELAY_S", 0.2)
+    shard, working = bank.shards[failing], bank.shards[1 - failing]
+    drivers = ("pymysql", "asyncmy")
+    cases = [(each, bank.name_on(working), bank.open_account(shard), []) for each in drivers]
+
+    def consume(driver: str, name: str, account: str, outages: list[str]) -> bool:
+        async def debit_async(message: Message, connection) -> None:
+            await connection.run_sync(partial(debit, account))
+
+        async def redeliver(consumer: Consumer) -> bool:
+            acknowledged = asyncio.Event()
+
+            async def acknowledge() -> None:
+                acknowledged.set()
+
+            message = Message("paid", id=name)
+            while not acknowledged.is_set():
+                delivery = Delivery(message, redelivered=True, on_ack=acknowledge)
+                is_done = await consumer.handle(delivery)
+            return is_done
+
+        with closing(Service(bank, driver)) as service:
+            handler = debit_async if service.fence.is_async else lambda _, db: debit(account, db)
+            consumer = Consumer(service.engine, Inbox("bank", attempts_max=2), handler)
+            consumer._outage_log.warn = lambda subject, cause: outages.append(cause)
+            return asyncio.run(redeliver(consumer))
+
+    shard.primary.mysql.kill()
+    with ThreadPoolExecutor() as threads:
+        results = [threads.submit(consume, *case) for case in cases]
+        try:
+            wait_until(
+                lambda: any(each.done() for each in results) or all(len(c[-1]) > 3 for c in cases)
+            )
+        finally:
+            bank.cluster.restart(shard)
+
+    assert all(each.result() for each in results)
+    for _, name, account, _ in cases:
+        assert WAYS["consumer"].is_stored(bank, name)
+        assert bank.is_debited(account)
 
 
 def test_outage_of_a_shard_is_no_failure_of_the_handler(bank: Bank) -> None:
