@@ -467,7 +467,9 @@ func TestCompletionAfterTheCleanupIsNotTooEarly(t *testing.T) {
 	b.xid += "+"
 	b.returns(nil, trypact.ErrPending)
 	must(b.Client.Start(background, b.request()))
-	expectError(t, complete(), trypact.ErrCompletionTooEarly)
+	// The row of this open branch stays, because the fence refuses the Cancel of a lost Try.
+	confirm := trypact.Key{Xid: b.xid, BranchID: "debit", Operation: "confirm"}
+	expectError(t, b.Complete(background, confirm, nil, nil), trypact.ErrCompletionTooEarly)
 	must(b.Client.Cancel(background, b.xid, ""))
 	must(b.Client.Attempt(background, b.xid)) // waits for the Cancel
 	expectError(t, complete(), trypact.ErrCancelledBeforeCompletion)
