@@ -7,10 +7,10 @@ import re
 REASONS = {
     r"(checkout|one process), 64 clients: rate": (
         "All processes share two cores. With a `def` view and two TCC branches, an order costs "
-        "9.1 ms of CPU: 3.2 in the order service, as with unprotected calls, 1.8 in the wallet, "
-        "0.8 in the stock, 1.2 in the coordinator and 2.1 in the database. FastAPI and the ORM "
+        "16.3 ms of CPU: 5.3 in the order service, as with unprotected calls, 3.1 in the wallet, "
+        "1.6 in the stock, 2.4 in the coordinator and 4.0 in the database. FastAPI and the ORM "
         "take about half of the order service's time, and the rest is spread over many small "
-        "steps. With an async view, that service needs 3.8 ms, and 1.7 with unprotected calls. "
+        "steps. With an async view, that service needs 6.6 ms, and 3.4 with unprotected calls. "
         "In one process, all threads share the interpreter's lock, so the CPU of that process "
         "limits the rate: 40 % is the view with `store`, 26 % the wallet's handlers, 21 % the "
         "coordinator with the participants' queues, 7 % the web server, and 6 % the stock."
