@@ -1,15 +1,15 @@
 """Generate reference pages from the code.
 
-The sources are `_protocol/limits.py` for `limits.md`, `settings.py` for `configuration.md`, and
+The sources are `protocol/limits.py` for `limits.md`, `settings.py` for `configuration.md`, and
 `metric_definitions.py` for `metrics.md`. A limit without a description below fails the build.
 """
 
 import sys
 
 from definition_list import definition
-from trypact._command_line.durations import write_ms
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact_coordinator import settings
+from trypact_coordinator.duration_syntax import write_ms
 from trypact_coordinator.server.monitoring.metric_definitions import METRICS
 
 LIMITS_HEAD = """\

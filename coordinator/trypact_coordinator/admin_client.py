@@ -9,11 +9,11 @@ from typing import Any
 
 import grpc
 from google.protobuf.message_factory import GetMessageClass
-from trypact._protocol import health
-from trypact._protocol.channels import Channel, ConnectionFailed, Connector, connect_timeout
-from trypact._protocol.connection_faults import NO_RESPONSE
-from trypact._protocol.limits import SKIP_WAIT_MS
-from trypact._protocol.metadata import Metadata
+from trypact._shared.protocol import health
+from trypact._shared.protocol.channels import Channel, ConnectionFailed, Connector, connect_timeout
+from trypact._shared.protocol.connection_faults import NO_RESPONSE
+from trypact._shared.protocol.limits import SKIP_WAIT_MS
+from trypact._shared.protocol.metadata import Metadata
 from trypact.v1 import access_pb2, admin_pb2, registry_pb2
 
 # The path and the class of the response, by the class of the request.

@@ -1,7 +1,6 @@
 """Formats durations for people: `3 minutes`, `250ms`."""
 
-from trypact._command_line.durations import UNITS_MS
-
+from trypact_coordinator.duration_syntax import UNITS_MS
 from trypact_coordinator.text import plural
 
 

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
-from trypact._protocol.limits import REMAINING_COUNT_MAX
+from trypact._shared.protocol.limits import REMAINING_COUNT_MAX
 from trypact.v1 import admin_pb2, participant_pb2, transaction_pb2
 
 

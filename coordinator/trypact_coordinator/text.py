@@ -1,6 +1,6 @@
 """Formats text for a terminal, a page or a spreadsheet.
 
-The command line uses it before it imports anything large. `trypact._protocol` would import gRPC.
+The command line uses it before it imports anything large.
 """
 
 import csv

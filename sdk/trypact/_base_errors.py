@@ -7,8 +7,8 @@ transaction carry its `Outcome`, whose methods raise these.
 import sys
 from typing import Any
 
-from trypact._protocol.refusals import decode_reason, encode_reason
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.refusals import decode_reason, encode_reason
+from trypact._shared.protocol.text import shorten
 
 
 class TrypactError(Exception):

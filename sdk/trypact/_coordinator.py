@@ -10,7 +10,7 @@ lazy from trypact_coordinator.core.errors import CannotListen, CoordinatorError,
 lazy from trypact_coordinator.embedded.coordinator import EmbeddedCoordinator, import_all
 lazy from trypact_coordinator.embedded.journal_place import Place, place_beside_fence
 
-from trypact._optional_imports import requires_extra
+from trypact._shared.optional_imports import requires_extra
 from trypact.errors import EndpointTaken, InvalidRequest
 
 __all__ = [

@@ -9,7 +9,7 @@ from trypact._action import TypedAction
 from trypact._base_errors import AlreadyConfirmed, Refuse, UnknownBranch
 from trypact._branch import Branch
 from trypact._enums import BranchState, Decision, Kind, State
-from trypact._protocol.ids import LOCAL_COMMIT
+from trypact._shared.protocol.ids import LOCAL_COMMIT
 from trypact.payload import decode
 
 _SUCCEEDED = (

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-lazy from trypact._protocol.rate_limits import check_rate_limit
+lazy from trypact._shared.protocol.rate_limits import check_rate_limit
 
 
 @dataclass(frozen=True)

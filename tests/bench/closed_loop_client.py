@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import grpc
 import trypact
-from trypact._ids import new_xid
+from trypact import new_xid
 from trypact.v1 import registry_pb2, transaction_pb2
 from trypact.v1.registry_pb2_grpc import RegistryServiceStub
 

@@ -18,7 +18,7 @@ import grpc
 import grpc.aio
 from google.rpc import code_pb2, status_pb2
 from grpc.aio import EOF  # type: ignore[attr-defined]
-from trypact._ids import new_xid
+from trypact import new_xid
 from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.bench.closed_loop_client import PARTICIPANTS

@@ -11,7 +11,7 @@ import grpc
 import pytest
 import trypact
 from trypact._client import rpc
-from trypact._protocol.certificate import ClientTls, ServerCertificate
+from trypact._shared.protocol.certificate import ClientTls, ServerCertificate
 from trypact.v1 import admin_pb2
 from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.cli import certificates

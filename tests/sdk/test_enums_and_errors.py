@@ -6,8 +6,8 @@ import time
 import pytest
 import trypact
 from trypact import _enums as enums
-from trypact import _ids as ids
 from trypact import errors
+from trypact._client import xids
 from trypact._outcome import BranchOutcome, Outcome
 from trypact.v1 import initiator_pb2, transaction_pb2
 from trypact_coordinator.core import errors as core_errors
@@ -150,11 +150,11 @@ def test_outcome_raises_unknown_branch_with_known_ids() -> None:
 
 def test_new_xid_is_a_uuid7_that_sorts_by_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time_ns", lambda: 0x0123_4567_89AB * 1_000_000)
-    early = ids.new_xid()
+    early = xids.new_xid()
     monkeypatch.setattr(time, "time_ns", lambda: 0x0123_4567_89AC * 1_000_000)
-    late = ids.new_xid()
+    late = xids.new_xid()
 
     assert early.startswith("01234567-89ab-7")
     assert early[19] in "89ab"
     assert early < late
-    assert len({ids.new_xid() for _ in range(100)}) == 100
+    assert len({xids.new_xid() for _ in range(100)}) == 100

@@ -9,7 +9,7 @@ import msgspec
 import pydantic
 import pytest
 from google.protobuf.wrappers_pb2 import DoubleValue
-from trypact._protocol.limits import DECIMAL_EXPONENT_MAX
+from trypact._shared.protocol.limits import DECIMAL_EXPONENT_MAX
 from trypact.errors import PayloadError
 from trypact.payload import decode, encode
 from typing_extensions import TypedDict

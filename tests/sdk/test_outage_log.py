@@ -3,7 +3,7 @@
 import logging
 
 import pytest
-from trypact._outage_log import CAUSES_MAX, INTERVAL_S, OutageLog
+from trypact._diagnostics.outage_log import CAUSES_MAX, INTERVAL_S, OutageLog
 
 
 def test_outage_log_repeats_a_cause_only_after_a_minute(caplog: pytest.LogCaptureFixture) -> None:

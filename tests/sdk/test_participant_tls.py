@@ -13,8 +13,8 @@ from cryptography import x509
 from trypact._participant.grpc.addresses import Addresses
 from trypact._participant.grpc.certificates import EphemeralCertificate, server_name_of
 from trypact._participant.grpc.server import ParticipantServer, ParticipantServicer
-from trypact._protocol.certificate import ServerCertificate
-from trypact._protocol.metadata import CALL_KEY
+from trypact._shared.protocol.certificate import ServerCertificate
+from trypact._shared.protocol.metadata import CALL_KEY
 from trypact.errors import ParticipantError, ParticipantUnavailable
 from trypact.fence import sqlite_engine
 from trypact_coordinator.bootstrap import RunningServer, running

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import trypact
 from sqlalchemy import Connection, text
-from trypact._clock import now_us
-from trypact._ids import new_xid
+from trypact import new_xid
+from trypact._concurrency.clock import now_us
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.fence._inspection import InspectedPage, InspectedRow, InspectQuery

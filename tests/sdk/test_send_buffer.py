@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from trypact._protocol.send_buffer import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, SendBuffer
+from trypact._shared.protocol.send_buffer import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, SendBuffer
 
 
 def filled(*sizes: int) -> SendBuffer[int]:

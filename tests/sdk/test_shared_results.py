@@ -8,7 +8,7 @@ import pytest
 import trypact
 from sqlalchemy import Connection
 from trypact import errors, message, saga, tcc
-from trypact._protocol.limits import RESULT_BYTES_MAX, SHARED_RESULTS_MAX
+from trypact._shared.protocol.limits import RESULT_BYTES_MAX, SHARED_RESULTS_MAX
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.outbox import BranchPublisher, transaction_message
 from trypact.testing import Environment, NotConformant, StandIn, conformance

@@ -13,7 +13,7 @@ import grpc
 import httpx
 import pytest
 import trypact
-from trypact._protocol.certificate import ServerCertificate
+from trypact._shared.protocol.certificate import ServerCertificate
 from trypact.errors import CoordinatorUnavailable, InvalidRequest
 from trypact.fence import sqlite_engine
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc

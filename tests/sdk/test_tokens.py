@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 import trypact
-from trypact._protocol import metadata
-from trypact._protocol.channels import Channel
+from trypact._shared.protocol import metadata
+from trypact._shared.protocol.channels import Channel
 from trypact.errors import InvalidRequest, NotAllowed, Unauthenticated
 
 from tests.support.world import World

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable
 from datetime import date
 
 import pytest
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.testing import Environment
 from trypact_shop.contracts.business import Business
 from trypact_shop.contracts.errors import Invalid

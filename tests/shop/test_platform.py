@@ -4,7 +4,7 @@ import re
 
 import pytest
 import trypact
-from trypact._protocol.metadata import using_token_file
+from trypact._shared.protocol.metadata import using_token_file
 from trypact_shop.contracts.payment import RecordSettlementRequest
 from trypact_shop.credentials import token_path
 from trypact_shop.demo.cluster import ShopCluster, wait_for

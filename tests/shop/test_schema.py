@@ -5,7 +5,7 @@ from importlib import import_module
 import pytest
 from click.testing import CliRunner
 from sqlalchemy import Column, DateTime, MetaData, String, Table, func, inspect, select
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact_shop.cli.schema import schema
 from trypact_shop.runtime.persistence.database import open_database, time_s
 from trypact_shop.runtime.persistence.storage import SqlStorage

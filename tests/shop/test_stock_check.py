@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from sqlalchemy import insert
 from trypact import tcc
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.testing import Environment
 from trypact_shop.participants.inventory.jobs import release_cancelled
 from trypact_shop.participants.order.api.service import OrderService

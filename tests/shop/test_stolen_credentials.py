@@ -13,7 +13,7 @@ from typing import Any
 
 import grpc
 import pytest
-from trypact._protocol.metadata import AUTHORIZATION, BEARER
+from trypact._shared.protocol.metadata import AUTHORIZATION, BEARER
 from trypact.v1 import (
     access_pb2,
     access_pb2_grpc,

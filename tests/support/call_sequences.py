@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from trypact._protocol.signatures import key_of, signed_headers
+from trypact._shared.protocol.signatures import key_of, signed_headers
 
 from tests.support.language_services import SECRET, connect
 from tests.support.routines import body, skip_body

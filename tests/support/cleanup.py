@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from trypact._participant.calls import fence_service
-from trypact._protocol.limits import INSPECTED_ROWS_MAX
+from trypact._shared.protocol.limits import INSPECTED_ROWS_MAX
 from trypact.fence import Fence
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Decision

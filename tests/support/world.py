@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import trypact
 from sqlalchemy import Connection, Engine, text
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact_coordinator.bootstrap import RunningServer, running
 from trypact_coordinator.core.events import TimerFired

@@ -1,8 +1,8 @@
 """`trypact alert`: tests the webhook of a coordinator, and dismisses a retired relay."""
 
 import click
-from trypact._command_line.command_group import CommandGroup
-from trypact._protocol.admin_socket import local_socket
+from trypact._shared.command_line.command_group import CommandGroup
+from trypact._shared.protocol.admin_socket import local_socket
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.cli.connection import call_once, remote_options

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import click
-from trypact._command_line.command_group import CommandGroup
-from trypact._protocol.admin_socket import local_socket
+from trypact._shared.command_line.command_group import CommandGroup
+from trypact._shared.protocol.admin_socket import local_socket
 from trypact.v1 import access_pb2
 
 from trypact_coordinator.cli.connection import call, call_once, connected, remote_options

@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-from trypact._text_files import read_pem
+from trypact._shared.text_files import read_pem
 
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.server.access import URI_KINDS, certificate_token

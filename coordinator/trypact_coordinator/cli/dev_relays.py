@@ -5,7 +5,7 @@ import logging
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
-from trypact._optional_imports import requires_extra
+from trypact._shared.optional_imports import requires_extra
 
 with requires_extra("trypact dev --relay", "mysql,psycopg"):
     import click

@@ -6,8 +6,8 @@
 
 from typing import Any
 
-from trypact._protocol.connection_faults import Fault
-from trypact._protocol.metadata import reason_of
+from trypact._shared.protocol.connection_faults import Fault
+from trypact._shared.protocol.metadata import reason_of
 
 from trypact_coordinator.cli.error_help import fix_for
 from trypact_coordinator.text import one_line
@@ -81,7 +81,7 @@ def from_rpc_error(error: Any, message: str, server: str) -> CommandError:
         server: the address that was called.
     """
     # `--help` and `serve` import this module, and must not import gRPC with it.
-    from trypact._protocol.channels import ConnectionFailed
+    from trypact._shared.protocol.channels import ConnectionFailed
 
     status, details = error.code().name, error.details() or "no details"
     if isinstance(error, ConnectionFailed) and error.fault is not Fault.OTHER_SERVICE:

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 from rich.text import Text
-from trypact._command_line import tables
+from trypact._shared.command_line import tables
 
 from trypact_coordinator.durations import briefly
 from trypact_coordinator.message_fields import as_json, remaining_text

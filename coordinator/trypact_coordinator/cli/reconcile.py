@@ -10,8 +10,7 @@ from typing import Any
 import click
 from rich.console import Console
 from rich.progress import Progress
-from trypact._command_line.durations import write_ms
-from trypact._protocol.limits import BRANCHES_MAX
+from trypact._shared.protocol.limits import BRANCHES_MAX
 from trypact.v1 import admin_pb2
 from trypact.v1.admin_pb2 import REPAIR_OUTCOME_FAILED, RepairTransactionResponse
 from trypact.v1.registry_pb2 import ListParticipantsRequest
@@ -32,6 +31,7 @@ from trypact_coordinator.cli.replay import LostOperation, Replayer
 from trypact_coordinator.cli.tx.actions import user_name
 from trypact_coordinator.core.reconciliation import is_half_done
 from trypact_coordinator.core.transaction import FenceStatus, Kind, fence_of
+from trypact_coordinator.duration_syntax import write_ms
 from trypact_coordinator.message_fields import (
     branch_state_name,
     enum_name,

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Any
 
-from trypact._protocol.limits import REPLAYS_MAX
+from trypact._shared.protocol.limits import REPLAYS_MAX
 from trypact.v1.admin_pb2 import REPAIR_OUTCOME_REPAIRED, REPAIR_OUTCOME_UNCHANGED
 
 # After so many RETRY answers in a row, the cause is probably the participant and not the order.

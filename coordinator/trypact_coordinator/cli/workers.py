@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import click
-from trypact._protocol.admin_socket import socket_path
+from trypact._shared.protocol.admin_socket import socket_path
 
 from trypact_coordinator.bootstrap import configure_logging, run
 from trypact_coordinator.server import supervisor

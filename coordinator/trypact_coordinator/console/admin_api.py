@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
-from trypact._protocol.metadata import metadata_of
+from trypact._shared.protocol.metadata import metadata_of
 from trypact.v1 import access_pb2, admin_pb2
 
 from trypact_coordinator.admin_client import AdminApiError, AdminClient

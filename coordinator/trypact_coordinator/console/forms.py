@@ -5,7 +5,7 @@ from urllib.parse import parse_qsl
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from trypact._protocol.limits import REASON_BYTES_MAX
+from trypact._shared.protocol.limits import REASON_BYTES_MAX
 
 from trypact_coordinator.admin_client import AdminApiError
 

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 from starlette.datastructures import MutableHeaders
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
-from trypact._security.http_host import HostCheck
+from trypact._shared.security.http_host import HostCheck
 
 SESSION_COOKIE = "trypact-console"
 HEADERS = {

@@ -13,7 +13,7 @@ import msgspec
 from markupsafe import Markup
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
-from trypact._protocol.limits import REASON_BYTES_MAX
+from trypact._shared.protocol.limits import REASON_BYTES_MAX
 
 from trypact_coordinator.console.guard import FormToken
 from trypact_coordinator.console.model import times

@@ -6,7 +6,7 @@ therefore write an amount that grows with the square of its branches.
 
 from collections.abc import Sequence
 
-from trypact._protocol.limits import INLINE_BYTES_MAX
+from trypact._shared.protocol.limits import INLINE_BYTES_MAX
 
 from trypact_coordinator.core.transaction import Branch, Transaction
 

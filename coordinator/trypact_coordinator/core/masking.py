@@ -5,8 +5,8 @@ it is, because it is shown only with the payloads, and masked with them.
 """
 
 from msgspec.structs import replace
-from trypact._protocol.masking import Secrets, has_digit
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.masking import Secrets, has_digit
+from trypact._shared.protocol.text import shorten
 
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Answer, Refused, Retry, Unknown

@@ -12,7 +12,6 @@ resume by a timer, a retry or a resume, because a delayed request could close th
 """
 
 from msgspec.structs import replace
-from trypact._command_line.durations import write_ms
 
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.errors import PivotRunning, PivotSent
@@ -35,6 +34,7 @@ from trypact_coordinator.core.transaction import (
     SkipResult,
     Transaction,
 )
+from trypact_coordinator.duration_syntax import write_ms
 
 _DECISION_OF_ANSWER: dict[FenceStatus | None, Decision] = {
     FenceStatus.TRIED: Decision.CONFIRM,

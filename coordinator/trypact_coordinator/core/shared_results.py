@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from trypact._protocol.limits import CONFIRM_RESULTS_BYTES_MAX
+from trypact._shared.protocol.limits import CONFIRM_RESULTS_BYTES_MAX
 
 from trypact_coordinator.core.transaction import Branch, BranchSpec, Operation, Role
 

@@ -5,7 +5,7 @@ row cannot be reopened.
 """
 
 from msgspec.structs import replace
-from trypact._protocol.refusals import decode_reason
+from trypact._shared.protocol.refusals import decode_reason
 
 from trypact_coordinator.core.causes import branch_cause_id
 from trypact_coordinator.core.draft import Draft

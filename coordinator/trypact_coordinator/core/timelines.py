@@ -4,7 +4,7 @@ A transaction can wait for days, and is retried about once a minute. Without the
 would write more than the previous one. The branch has the number of its calls and its latest error.
 """
 
-from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
+from trypact._shared.protocol.limits import TIMELINE_ENTRIES_MAX
 
 from trypact_coordinator.core.extensions import prolongs
 from trypact_coordinator.core.transaction import Entry, EntryKind

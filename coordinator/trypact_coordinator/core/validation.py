@@ -12,9 +12,9 @@ from functools import lru_cache
 from itertools import accumulate
 
 import msgspec
-from trypact._protocol import limits
-from trypact._protocol.signatures import SECRET_PREFIX, key_of
-from trypact._protocol.text import is_database_name
+from trypact._shared.protocol import limits
+from trypact._shared.protocol.signatures import SECRET_PREFIX, key_of
+from trypact._shared.protocol.text import is_database_name
 
 from trypact_coordinator.core.comparison import is_json
 from trypact_coordinator.core.dependencies import ancestors, descendants, find_cycle

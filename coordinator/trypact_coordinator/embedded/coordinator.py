@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 import grpc.aio
 from google.protobuf.message import Message
-from trypact._protocol.admin_socket import socket_path
-from trypact._protocol.channels import OpenStream
-from trypact._protocol.metadata import Metadata
+from trypact._shared.protocol.admin_socket import socket_path
+from trypact._shared.protocol.channels import OpenStream
+from trypact._shared.protocol.metadata import Metadata
 
 from trypact_coordinator import bootstrap
 from trypact_coordinator.core.errors import CoordinatorError, JournalLocked, JournalUnavailable

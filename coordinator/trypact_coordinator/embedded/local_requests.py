@@ -12,7 +12,7 @@ from typing import NamedTuple, cast
 
 from google.protobuf.message import Message
 from google.rpc import code_pb2, status_pb2
-from trypact._protocol.metadata import Metadata
+from trypact._shared.protocol.metadata import Metadata
 
 from trypact_coordinator.server.grpc_server import Server
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 from msgspec.structs import asdict, astuple
-from trypact._security.urls import hide_secrets
+from trypact._shared.security.urls import hide_secrets
 
 from trypact_coordinator.core.errors import InvalidArgument, JournalUnavailable
 from trypact_coordinator.journal.location import REPLACED

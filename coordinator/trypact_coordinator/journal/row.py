@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any
 
 import msgspec
-from trypact._protocol.limits import XID_BYTES_MAX
+from trypact._shared.protocol.limits import XID_BYTES_MAX
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import UnreadableRow, invariant

@@ -3,7 +3,7 @@
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from trypact._security.urls import hide_secrets
+from trypact._shared.security.urls import hide_secrets
 
 from trypact_coordinator.core.errors import InvalidArgument
 

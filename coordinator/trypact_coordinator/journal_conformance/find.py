@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 from msgspec.structs import replace as with_fields
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.events import Refused

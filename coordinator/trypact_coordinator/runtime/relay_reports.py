@@ -6,7 +6,7 @@ backlog of an outbox. They are stored by outbox and not by process, because one 
 
 from collections.abc import Sequence
 
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded

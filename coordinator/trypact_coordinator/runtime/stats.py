@@ -8,7 +8,7 @@ names; see `server.monitoring.metric_definitions`.
 from bisect import bisect_left
 from typing import Final, Literal
 
-from trypact._protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
+from trypact._shared.protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
 
 from trypact_coordinator.core.errors import (
     CallNotJoined,

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from msgspec.structs import asdict, replace
-from trypact._protocol.limits import ACTOR_BYTES_MAX, XID_BYTES_MAX
+from trypact._shared.protocol.limits import ACTOR_BYTES_MAX, XID_BYTES_MAX
 from trypact.v1 import access_pb2, access_pb2_grpc
 
 from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow, parse_hashes

@@ -7,7 +7,7 @@ authentication: the folder and the socket are accessible to their owner only.
 from pathlib import Path
 
 import grpc
-from trypact._protocol.admin_socket import is_private, socket_path
+from trypact._shared.protocol.admin_socket import is_private, socket_path
 
 from trypact_coordinator.core.errors import CannotListen
 from trypact_coordinator.server.listen_address import split_address

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from trypact._protocol.limits import ACTOR_BYTES_MAX, REASON_BYTES_MAX, XID_BYTES_MAX
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.limits import ACTOR_BYTES_MAX, REASON_BYTES_MAX, XID_BYTES_MAX
+from trypact._shared.protocol.text import shorten
 from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.audit import SOCKET, AuditEntry

@@ -10,7 +10,7 @@ import secrets
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.rpc import code_pb2, error_details_pb2, status_pb2
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.text import shorten
 
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,

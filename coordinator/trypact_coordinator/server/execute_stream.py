@@ -11,7 +11,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 from google.rpc import code_pb2, status_pb2
-from trypact._protocol.send_buffer import SendBuffer
+from trypact._shared.protocol.send_buffer import SendBuffer
 from trypact.v1 import initiator_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, Overloaded

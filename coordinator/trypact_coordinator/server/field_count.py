@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
-from trypact._protocol.limits import REQUEST_FIELDS_MAX
+from trypact._shared.protocol.limits import REQUEST_FIELDS_MAX
 from trypact.v1.initiator_pb2 import ExecuteStreamRequest
 
 from trypact_coordinator.core.errors import LimitExceeded

@@ -9,15 +9,15 @@ from typing import Any
 
 import grpc
 from google.rpc import status_pb2
-from trypact._protocol.channels import (
+from trypact._shared.protocol.channels import (
     AsyncChannel,
     ConnectionFailed,
     Connector,
     connect_timeout,
     ping_options,
 )
-from trypact._protocol.metadata import AUTHORIZATION, REVISION_KEY
-from trypact._protocol.revision import OLDEST_REVISION
+from trypact._shared.protocol.metadata import AUTHORIZATION, REVISION_KEY
+from trypact._shared.protocol.revision import OLDEST_REVISION
 
 from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.logs import Logger

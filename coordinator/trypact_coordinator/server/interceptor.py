@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import code_pb2, status_pb2
-from trypact._protocol.streams import discard_first_request
+from trypact._shared.protocol.streams import discard_first_request
 
 from trypact_coordinator.core.errors import (
     CoordinatorError,

@@ -4,7 +4,7 @@ import errno
 import os
 import socket
 
-from trypact._security.loopback import is_loopback_host
+from trypact._shared.security.loopback import is_loopback_host
 
 from trypact_coordinator.core.errors import CannotListen, NotLoopback
 

@@ -8,8 +8,8 @@ may omit it, because the HTTP API also rejects each unknown field.
 
 from collections.abc import Mapping
 
-from trypact._protocol.metadata import INSTALLATION, REVISION_KEY
-from trypact._protocol.revision import OLDEST_REVISION, REVISION
+from trypact._shared.protocol.metadata import INSTALLATION, REVISION_KEY
+from trypact._shared.protocol.revision import OLDEST_REVISION, REVISION
 
 from trypact_coordinator.core.errors import UnsupportedRevision
 

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 import grpc
-from trypact._protocol import health
-from trypact._protocol.admin_socket import socket_path
-from trypact._protocol.channels import Connector
-from trypact._protocol.metadata import INSTALLATION
-from trypact._security.urls import hide_secrets
+from trypact._shared.protocol import health
+from trypact._shared.protocol.admin_socket import socket_path
+from trypact._shared.protocol.channels import Connector
+from trypact._shared.protocol.metadata import INSTALLATION
+from trypact._shared.security.urls import hide_secrets
 
 from trypact_coordinator.core.errors import CannotListen
 from trypact_coordinator.journal.url import sqlite_path

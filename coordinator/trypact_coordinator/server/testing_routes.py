@@ -11,7 +11,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
-from trypact._optional_imports import requires_extra
+from trypact._shared.optional_imports import requires_extra
 from trypact.errors import TrypactError
 
 from trypact_coordinator.core.policy import MILLISECOND

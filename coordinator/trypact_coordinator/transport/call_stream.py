@@ -13,8 +13,8 @@ import grpc
 from google.protobuf.message import DecodeError
 from grpc.aio import EOF  # type: ignore[attr-defined]
 from msgspec.structs import replace
-from trypact._protocol.limits import METADATA_BYTES_MAX, SURPLUS_ANSWERS_MAX
-from trypact._protocol.send_buffer import SendBuffer
+from trypact._shared.protocol.limits import METADATA_BYTES_MAX, SURPLUS_ANSWERS_MAX
+from trypact._shared.protocol.send_buffer import SendBuffer
 from trypact.v1 import participant_pb2
 
 from trypact_coordinator.core.events import Ok, Refused, Unknown

@@ -11,9 +11,9 @@ from typing import Annotated, Any, ClassVar, NamedTuple
 import msgspec
 from google.protobuf.message import DecodeError
 from msgspec.structs import asdict
-from trypact._protocol import limits
-from trypact._protocol.signatures import signed_headers
-from trypact._protocol.text import is_database_name
+from trypact._shared.protocol import limits
+from trypact._shared.protocol.signatures import signed_headers
+from trypact._shared.protocol.text import is_database_name
 from trypact.v1 import participant_pb2
 
 from trypact_coordinator.core.events import Retry, SkippedRow, Unknown

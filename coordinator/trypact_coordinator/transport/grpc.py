@@ -12,11 +12,17 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import grpc
-from trypact._protocol import health
-from trypact._protocol.certificate import ClientTls
-from trypact._protocol.channels import AsyncChannel, Connector, OpenStream, Options, ping_options
-from trypact._protocol.connection_faults import PARTICIPANT, Fault
-from trypact._protocol.metadata import PING, TLS_PREFIX, Metadata
+from trypact._shared.protocol import health
+from trypact._shared.protocol.certificate import ClientTls
+from trypact._shared.protocol.channels import (
+    AsyncChannel,
+    Connector,
+    OpenStream,
+    Options,
+    ping_options,
+)
+from trypact._shared.protocol.connection_faults import PARTICIPANT, Fault
+from trypact._shared.protocol.metadata import PING, TLS_PREFIX, Metadata
 
 from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.events import Answer, Unknown

@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import NamedTuple
 
-from trypact._protocol.metadata import TLS_PREFIX
+from trypact._shared.protocol.metadata import TLS_PREFIX
 
 IpAddress = IPv4Address | IPv6Address
 

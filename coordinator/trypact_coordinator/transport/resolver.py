@@ -10,10 +10,10 @@ import socket
 import threading
 from collections.abc import Sequence
 
-from trypact._protocol.channels import Target
-from trypact._protocol.connection_faults import Fault, describe
-from trypact._protocol.limits import ENDPOINT_ADDRESSES_MAX
-from trypact._protocol.metadata import PINNED_NAME
+from trypact._shared.protocol.channels import Target
+from trypact._shared.protocol.connection_faults import Fault, describe
+from trypact._shared.protocol.limits import ENDPOINT_ADDRESSES_MAX
+from trypact._shared.protocol.metadata import PINNED_NAME
 
 from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.ports import Endpoint

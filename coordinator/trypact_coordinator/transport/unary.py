@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from google.protobuf.message import DecodeError
-from trypact._protocol.channels import AsyncChannel
-from trypact._protocol.metadata import Metadata
+from trypact._shared.protocol.channels import AsyncChannel
+from trypact._shared.protocol.metadata import Metadata
 from trypact.v1 import participant_pb2
 
 from trypact_coordinator.core.events import Answer

@@ -15,8 +15,8 @@ from google.rpc import status_pb2
 from trypact._client.execute_stream import TIMED_OUT, failure_of_status
 from trypact._client.routes import Embedded
 from trypact._client.rpc import RpcFailure, SendRequest, failure_from_error
-from trypact._protocol.channels import Connector
-from trypact._protocol.metadata import TokenFileUnreadable, token_metadata
+from trypact._shared.protocol.channels import Connector
+from trypact._shared.protocol.metadata import TokenFileUnreadable, token_metadata
 
 # The coordinator ends a request at its timeout. A caller waits this much longer, in case the
 # coordinator's thread has stopped.

@@ -6,8 +6,8 @@ from enum import Enum
 from typing import NoReturn
 from uuid import UUID
 
-from trypact._protocol.limits import OPERATION_KEY_BYTES_MAX
-from trypact._validation import require_text
+from trypact._diagnostics.arguments import require_text
+from trypact._shared.protocol.limits import OPERATION_KEY_BYTES_MAX
 from trypact.errors import FieldViolation, InvalidRequest
 
 type Key = str | Sequence[str | int | UUID]

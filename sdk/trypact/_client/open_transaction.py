@@ -8,7 +8,7 @@ import asyncio
 import sys
 from typing import Any
 
-from trypact._private_names import private_attribute
+from trypact._diagnostics.private_names import private_attribute
 from trypact._replays import is_handling
 from trypact.errors import InvalidRequest
 

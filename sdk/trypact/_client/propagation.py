@@ -23,9 +23,9 @@ from typing import Any, NamedTuple, NoReturn
 
 from trypact._branch import Branch
 from trypact._client.branches import with_ids
-from trypact._protocol.call_secrets import derive_secret
-from trypact._protocol.ids import free_id
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.call_secrets import derive_secret
+from trypact._shared.protocol.ids import free_id
+from trypact._shared.protocol.text import shorten
 from trypact.errors import BranchConflict, InvalidRequest, NoTransaction
 from trypact.instrumentation import Context, bound, current
 

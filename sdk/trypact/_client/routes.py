@@ -15,9 +15,9 @@ lazy from concurrent.futures import Future
 
 lazy from google.protobuf.message import Message
 
-from trypact._validation import require_no_secret, require_target
-lazy from trypact._protocol.channels import OpenStream
-lazy from trypact._protocol.metadata import Metadata
+from trypact._diagnostics.arguments import require_no_secret, require_target
+lazy from trypact._shared.protocol.channels import OpenStream
+lazy from trypact._shared.protocol.metadata import Metadata
 
 # A client keeps a connection for a random time between this value and twice this value.
 LIFETIME_S = 300.0

@@ -28,9 +28,9 @@ from trypact._client.rpc import (
     SendRequest,
     failure_from_error,
 )
-from trypact._protocol.channels import Channel
-from trypact._protocol.metadata import Metadata, token_metadata
-from trypact._protocol.send_buffer import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
+from trypact._shared.protocol.channels import Channel
+from trypact._shared.protocol.metadata import Metadata, token_metadata
+from trypact._shared.protocol.send_buffer import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
 from trypact.v1 import initiator_pb2
 
 # A stream ends if all its requests have their replies, and none was sent for this time.

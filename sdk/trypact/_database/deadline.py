@@ -43,7 +43,7 @@ from trypact._database.errors import driver_message, is_lock_wait, is_transient
 from trypact._database.queries import Result
 from trypact._database.time_limits import TimeLimits, note_failure
 from trypact._database.waiting_connection import Worker, current_worker, waiting_connection
-from trypact._outage_log import OutageLog
+from trypact._diagnostics.outage_log import OutageLog
 from trypact.errors import FenceUnavailable
 
 logger = logging.getLogger("trypact.database")

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from enum import Enum
 
 from trypact._call import ENDED_TRANSACTION, HID_DATABASE_ERROR
-from trypact._masked_errors import secrets_in
-from trypact._protocol.transient_errors import TRANSIENT_NUMBERS, TRANSIENT_STATES
+from trypact._database.transient_errors import TRANSIENT_NUMBERS, TRANSIENT_STATES
+from trypact._diagnostics.masked_errors import secrets_in
 from trypact.errors import FenceUnavailable
 
 AUTOCOMMIT = (

@@ -9,7 +9,7 @@ from sqlalchemy.sql.compiler import SQLCompiler
 
 from trypact._database.errors import UnsupportedDatabase
 from trypact._database.queries import Queries, Query
-from trypact._security.public_roles import exposure, revocation_after_restore
+from trypact._shared.security.public_roles import exposure, revocation_after_restore
 
 
 class PrivateTables:

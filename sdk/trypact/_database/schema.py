@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from sqlalchemy import DDL, Connection, Dialect, Table, event
 from sqlalchemy.schema import CreateColumn, CreateIndex, CreateTable
 
-from trypact._security.public_roles import revocation
+from trypact._shared.security.public_roles import revocation
 from trypact.errors import WrongTable
 
 _REVOKE = DDL(revocation(["%(fullname)s"]))  # type: ignore[no-untyped-call]

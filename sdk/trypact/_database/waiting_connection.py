@@ -12,7 +12,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Protocol
 
-from trypact._private_names import frame_of
+from trypact._diagnostics.private_names import frame_of
 
 
 class Greenlet(Protocol):

@@ -22,7 +22,7 @@ from trypact._action import (
     name_of,
 )
 from trypact._call import Call
-from trypact._code_places import calling_place
+from trypact._diagnostics.code_places import calling_place
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.databases import Databases
 from trypact._participant.handlers.actions import Actions
@@ -49,9 +49,9 @@ from trypact._participant.handlers.signatures import (
     require_sql,
 )
 from trypact._participant.handlers.sql_action import CounterForm, StatementForm
-from trypact._protocol.ids import LOCAL_COMMIT
-from trypact._protocol.limits import CALL_TIMEOUT_MS_MAX, CALL_TIMEOUT_MS_MIN
 from trypact._rate_limit import RateLimit
+from trypact._shared.protocol.ids import LOCAL_COMMIT
+from trypact._shared.protocol.limits import CALL_TIMEOUT_MS_MAX, CALL_TIMEOUT_MS_MIN
 from trypact.fence._external import Effect, external_fence
 
 NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")

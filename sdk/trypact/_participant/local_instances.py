@@ -5,7 +5,7 @@ A server may start before an environment and outlive it, so the list belongs to 
 
 from typing import NamedTuple
 
-from trypact._loop_calls import LoopCalls
+from trypact._concurrency.loop_calls import LoopCalls
 from trypact._participant.calls.runner import Runner
 from trypact._participant.calls.scheduler import ContextFactory
 

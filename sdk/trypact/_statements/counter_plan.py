@@ -8,8 +8,8 @@ from trypact._call import Call, readable_data
 from trypact._database.connection import SqlConnection
 from trypact._database.errors import driver_message, error_code, is_rejection, is_violation
 from trypact._database.queries import Result
+from trypact._diagnostics.masked_errors import secrets_in
 from trypact._enums import Operation
-from trypact._masked_errors import secrets_in
 from trypact._statements.counter_columns import EXACT, CounterColumns, Number, plain_value
 from trypact._statements.counter_declaration import CounterDeclaration, Meaning
 from trypact._statements.counter_sql import CEILING, NO_CHANGE, Change, CounterSql

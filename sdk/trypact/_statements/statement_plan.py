@@ -10,7 +10,7 @@ from trypact._call import Call
 from trypact._database.connection import SqlConnection
 from trypact._database.errors import constraint_name, is_violation
 from trypact._database.queries import Result
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.text import shorten
 from trypact._statements.catalog import Catalog
 from trypact._statements.checks import inexact_ids
 from trypact._statements.execution import (

@@ -11,15 +11,15 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, cast
 
+from trypact._concurrency.threads import in_own_thread
 from trypact._coordinator import EmbeddedCoordinator, Place, place_beside_fence
 from trypact._database.errors import driver_message, error_code
+from trypact._diagnostics.outage_log import OutageLog
 from trypact._drivers.loaded_types import is_loaded_type
-from trypact._outage_log import OutageLog
 from trypact._participant.participant import Participant
-from trypact._threads import in_own_thread
 from trypact.errors import InvalidRequest
+lazy from trypact._concurrency.greenlets import greenlet_spawn
 lazy from trypact._database.time_limits import time_limits
-lazy from trypact._greenlets import greenlet_spawn
 lazy from trypact.fence._sql.rows import FenceTable
 
 logger = logging.getLogger("trypact.coordinator")

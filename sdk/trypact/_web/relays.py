@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any, cast
 
 from trypact._database.errors import driver_message
+from trypact._diagnostics.outage_log import OutageLog
 from trypact._drivers.sqlalchemy.local_database import LocalDatabase
-from trypact._outage_log import OutageLog
 from trypact._participant.participant import Participant
 from trypact.outbox._outbox import Outbox
 from trypact.outbox._relay_service import CONFIG, RelayService

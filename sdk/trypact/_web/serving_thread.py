@@ -10,8 +10,8 @@ from concurrent.futures import Future
 from typing import NamedTuple
 from weakref import WeakSet
 
-from trypact._private_names import private_attribute
-from trypact._threads import are_threads_greenlets
+from trypact._concurrency.threads import are_threads_greenlets
+from trypact._diagnostics.private_names import private_attribute
 from trypact._web.service import Service
 from trypact.errors import InvalidRequest
 

@@ -25,8 +25,8 @@ from trypact._client.propagation import (
     extract,
 )
 from trypact._client.sync_client import SyncClient
+from trypact._concurrency.threads import in_own_thread
 from trypact._enums import Kind
-from trypact._threads import in_own_thread
 from trypact.errors import (
     BranchRefused,
     CoordinatorUnavailable,

@@ -13,18 +13,18 @@ from typing import Any, cast
 import grpc
 import grpc.aio
 
-from trypact._protocol.admin_socket import local_socket
-from trypact._protocol.channels import AsyncChannel, Channel, Connector
-from trypact._protocol.connection_faults import Fault, Peer
-from trypact._protocol.metadata import (
+from trypact._shared.protocol.admin_socket import local_socket
+from trypact._shared.protocol.channels import AsyncChannel, Channel, Connector
+from trypact._shared.protocol.connection_faults import Fault, Peer
+from trypact._shared.protocol.metadata import (
     Metadata,
     metadata_of,
     token_metadata,
     using_token_file,
 )
-from trypact._security.http_host import HostCheck
-from trypact._security.urls import hide_secrets, url_problem
-from trypact._text_files import decode_text, read_pem, read_text
+from trypact._shared.security.http_host import HostCheck
+from trypact._shared.security.urls import hide_secrets, url_problem
+from trypact._shared.text_files import decode_text, read_pem, read_text
 
 __all__ = [
     "HostCheck",

@@ -29,7 +29,7 @@ participants in each web worker. `manage.py serve_participant` serves them witho
 
 from typing import TYPE_CHECKING
 
-from trypact._optional_imports import lazy_exports
+from trypact._shared.optional_imports import lazy_exports
 
 if TYPE_CHECKING:
     from trypact.django._joining import joins

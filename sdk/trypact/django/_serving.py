@@ -13,7 +13,7 @@ from django.core.management.commands import runserver
 from django.core.signals import request_started
 from django.db import connections
 
-from trypact._private_names import private_attribute
+from trypact._diagnostics.private_names import private_attribute
 from trypact._web.service import Service
 from trypact._web.serving_thread import GUNICORN_REMEDY, ServingThread, start_or_exit, wsgi_threads
 from trypact.django._service import service

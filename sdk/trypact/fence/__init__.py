@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from trypact._database.after_transaction import after_transaction
 from trypact._database.running_handler import allow_other_connections
-from trypact._optional_imports import lazy_exports
+from trypact._shared.optional_imports import lazy_exports
 from trypact.fence._external import Effect, EffectState, ExternalFence
 from trypact.fence._fence import Fence
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from trypact._drivers.psycopg.fence import PsycopgFence
     from trypact._drivers.redis.fence import RedisFence
     from trypact._drivers.sqlalchemy.async_fence import AsyncSqlAlchemyFence
-    from trypact._drivers.sqlalchemy.engines import (
+    from trypact._drivers.sqlalchemy.engine_factories import (
         async_sqlite_engine,
         postgresql_engine,
         sqlite_engine,
@@ -74,7 +74,7 @@ __getattr__ = lazy_exports(
         ".._drivers.psycopg.fence": ["PsycopgFence"],
         ".._drivers.redis.fence": ["RedisFence"],
         ".._drivers.sqlalchemy.async_fence": ["AsyncSqlAlchemyFence"],
-        ".._drivers.sqlalchemy.engines": [
+        ".._drivers.sqlalchemy.engine_factories": [
             "async_sqlite_engine",
             "postgresql_engine",
             "sqlite_engine",

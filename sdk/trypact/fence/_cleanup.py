@@ -9,7 +9,7 @@ distinguish a deleted row from a row that a restored backup lacks, and would rep
 
 from collections.abc import Sequence
 
-from trypact._protocol.signatures import TOLERANCE_S
+from trypact._shared.protocol.signatures import TOLERANCE_S
 from trypact.fence._inspection import REMOVABLE, ExpiredListing, ExpiredRow
 from trypact.fence._store import RowStore
 

@@ -2,7 +2,7 @@
 
 import click
 
-from trypact._command_line.command_group import CommandGroup
+from trypact._shared.command_line.command_group import CommandGroup
 from trypact.fence import _routines as routines
 
 

@@ -9,7 +9,7 @@ Needs the extra `sqlalchemy`. Modules are imported on first use, which keeps
 
 from typing import TYPE_CHECKING
 
-from trypact._optional_imports import lazy_exports
+from trypact._shared.optional_imports import lazy_exports
 from trypact.outbox._subscription import Delivery
 
 if TYPE_CHECKING:

@@ -5,13 +5,13 @@ from typing import Any
 
 import click
 
-from trypact._command_line.command_group import CommandGroup
-from trypact._optional_imports import requires_extra
+from trypact._shared.command_line.command_group import CommandGroup
+from trypact._shared.optional_imports import requires_extra
 
 with requires_extra("trypact inbox"):
     from sqlalchemy import Connection, MetaData
 
-    from trypact._clock import now_us
+    from trypact._concurrency.clock import now_us
     from trypact.errors import InvalidRequest
     from trypact.inbox._inbox import PAGE_MAX, Entry, Inbox
     from trypact.inbox._tables import OPEN_STATES, State, inbox_table

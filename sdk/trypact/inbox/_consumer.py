@@ -22,10 +22,10 @@ from trypact._database.errors import (
 )
 from trypact._database.stale_rows import Reruns
 from trypact._database.time_limits import time_limits
+from trypact._diagnostics.masked_errors import masked
+from trypact._diagnostics.outage_log import OutageLog
 from trypact._drivers.sqlalchemy.database import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._drivers.sqlalchemy.local_database import LocalDatabase
-from trypact._masked_errors import masked
-from trypact._outage_log import OutageLog
 from trypact._participant.handlers.sessions import blocking_handler
 from trypact._participant.handlers.signatures import is_async_def, is_or_wraps_async_def
 from trypact._replays import handling

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, MetaData, Table, select
 
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact._database.private_tables import PrivateTables
 from trypact._database.queries import Queries, Query, QueryPlan
+from trypact._diagnostics.arguments import require_number
 from trypact._drivers.registry import async_library_of, library_of
-from trypact._protocol.text import shorten
 from trypact._replays import derived_id
-from trypact._validation import require_number
+from trypact._shared.protocol.text import shorten
 from trypact.errors import ParticipantError
 from trypact.inbox._stored import StoredMessages, copy_of
 from trypact.inbox._tables import OPEN_STATES, State, Statements, inbox_table

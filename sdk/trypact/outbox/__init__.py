@@ -10,7 +10,7 @@ first use, which keeps `import trypact` fast.
 
 from typing import TYPE_CHECKING
 
-from trypact._optional_imports import lazy_exports
+from trypact._shared.optional_imports import lazy_exports
 from trypact.outbox._message import Message, State
 from trypact.outbox._publisher import Delivered, Failed, Publisher, PublishResult, Sent, Unknown
 from trypact.outbox._subscription import Record, UnreadableMessage

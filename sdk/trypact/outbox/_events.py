@@ -13,8 +13,8 @@ from typing import Any
 from sqlalchemy import Connection, Table, bindparam, func, select, true, update
 
 from trypact._database.dialects.mysql import update_by_primary_key
-from trypact._protocol.limits import RELAY_CLAIM_BYTES_MAX
 from trypact._replays import derived_id
+from trypact._shared.protocol.limits import RELAY_CLAIM_BYTES_MAX
 from trypact.outbox._message import KEY_BYTES_MAX, OPEN_STATES, Kind, Message, State
 from trypact.outbox._publisher import Subscribed
 from trypact.outbox._sequence import PostgresqlSequence

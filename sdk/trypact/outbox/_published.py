@@ -7,10 +7,10 @@ import json
 
 from trypact._action import check_topic
 from trypact._database.running_handler import running_transaction
-from trypact._protocol.ids import uuid7
-from trypact._protocol.text import with_whole_characters
+from trypact._diagnostics.arguments import encode_payload
 from trypact._replays import event_id, is_in_external_step
-from trypact._validation import encode_payload
+from trypact._shared.protocol.ids import uuid7
+from trypact._shared.protocol.text import with_whole_characters
 from trypact.errors import InvalidRequest, PayloadError
 from trypact.outbox._message import KEY_BYTES_MAX, Event, Message, validate_text
 

@@ -12,9 +12,9 @@ lazy from prometheus_client.core import GaugeMetricFamily
 
 from trypact._client.async_client import Client
 from trypact._database.errors import driver_message
+from trypact._diagnostics.outage_log import OutageLog
 from trypact._drivers.sqlalchemy.local_database import LocalDatabase
-from trypact._outage_log import OutageLog
-from trypact._protocol.limits import RELAY_REPORT_INTERVAL_MS
+from trypact._shared.protocol.limits import RELAY_REPORT_INTERVAL_MS
 from trypact.errors import TrypactError
 from trypact.outbox._branches import EventPublisher
 from trypact.outbox._outbox import Outbox

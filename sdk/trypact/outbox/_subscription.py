@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from trypact._ids import new_xid
-from trypact._masked_errors import secrets_in
-from trypact._protocol.text import shorten
+from trypact._client.xids import new_xid
+from trypact._diagnostics.masked_errors import secrets_in
+from trypact._shared.protocol.text import shorten
 from trypact.errors import InvalidRequest, TrypactError
 from trypact.outbox._message import HEADERS, ID_BYTES_MAX, Message, set_unchecked, validate_text
 

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, Engine, text
 
 from trypact._client.async_client import Client
 from trypact._database.errors import driver_message
-from trypact._outage_log import OutageLog
+from trypact._diagnostics.outage_log import OutageLog
 from trypact._replays import derived_id
 from trypact.errors import TrypactError
 from trypact.outbox._branches import EventPublisher

@@ -23,7 +23,7 @@ from typing import (
 from uuid import UUID
 
 from trypact._base_errors import PayloadError
-from trypact._protocol.limits import PAYLOAD_DEPTH_MAX
+from trypact._shared.protocol.limits import PAYLOAD_DEPTH_MAX
 from trypact.payload._models import codec_of, join_path
 from trypact.payload._numbers import Number, check_number, untyped
 from trypact.payload._places import check_places

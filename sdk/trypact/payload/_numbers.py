@@ -6,7 +6,7 @@ from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from trypact._base_errors import PayloadError
-from trypact._protocol.limits import DECIMAL_EXPONENT_MAX
+from trypact._shared.protocol.limits import DECIMAL_EXPONENT_MAX
 
 # Decimal rejects such an exponent, but float returns infinity or zero.
 _HUGE_EXPONENT = re.compile(r"[eE][+-]?[\d_]{18}")

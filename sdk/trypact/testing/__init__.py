@@ -9,7 +9,7 @@ other package of the SDK may import this one.
     ...     await assert_atomic(env)
 """
 
-from trypact._optional_imports import requires_extra
+from trypact._shared.optional_imports import requires_extra
 
 with requires_extra("trypact.testing", "testing"):
     from trypact.testing._atomicity import NotAtomic, assert_atomic

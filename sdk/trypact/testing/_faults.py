@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol, Self
 from trypact_coordinator.core.events import Answer, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
 
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.text import shorten
 from trypact.errors import InvalidRequest
 from trypact.testing._crashable_coordinator import wait_forever
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from trypact._client.redirection import ENDPOINT, Redirection, no_environment
 from trypact._client.rpc import RpcClient, RpcSteps
-from trypact._loop_calls import LoopCalls
+from trypact._concurrency.loop_calls import LoopCalls
 from trypact.errors import CoordinatorUnavailable
 from trypact.testing._virtual_time import VirtualTimeBridge
 

@@ -22,7 +22,7 @@ from trypact_coordinator.core.step_result import Call
 
 from trypact._branch import Branch
 from trypact._participant.participant import Participant
-from trypact._text_files import read_variable
+from trypact._shared.text_files import read_variable
 from trypact.errors import InvalidRequest, OutcomeUnknown, TransactionCancelled
 from trypact.testing._atomicity import Check, assert_atomic
 from trypact.testing._environment import Environment

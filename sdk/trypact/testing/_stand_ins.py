@@ -10,10 +10,10 @@ from trypact._action import Action, Topic, TypedAction
 from trypact._call import Call, Pending, PendingType, Reserved
 from trypact._client.branches import parse_enum
 from trypact._enums import Kind, Operation
-from trypact._optional_imports import requires_extra
 from trypact._participant.decorators import ActionOptions
 from trypact._participant.handlers.signatures import is_async_def
 from trypact._participant.participant import Participant
+from trypact._shared.optional_imports import requires_extra
 from trypact.errors import HandlerAnswer
 
 

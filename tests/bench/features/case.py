@@ -10,7 +10,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from trypact._protocol.limits import BRANCHES_MAX
+from trypact._shared.protocol.limits import BRANCHES_MAX
 from trypact_coordinator.core.events import Answered, Ok, Refused
 from trypact_coordinator.core.step import step
 from trypact_coordinator.core.transaction import BranchSpec, Kind, State

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 import httpx
 from msgspec.structs import replace
-from trypact._protocol.signatures import SECRET_VARIABLE
+from trypact._shared.protocol.signatures import SECRET_VARIABLE
 
 from tests.bench.closed_loop_client import quantile, register
 from tests.bench.host_info import children_of, cpu_ms

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from rich.cells import cell_len
-from trypact._command_line.tables import print_table
+from trypact._shared.command_line.tables import print_table
 from trypact.fence import sqlite_engine
 from trypact.inbox import Inbox
 from trypact.outbox import Message, Outbox

@@ -3,7 +3,7 @@
 import pytest
 import trypact
 from msgspec.structs import replace
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact.v1 import initiator_pb2, registry_pb2
 from trypact_coordinator.ports import RelayReport
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol.ids import LOCAL_COMMIT
+from trypact._shared.protocol.ids import LOCAL_COMMIT
 from trypact_coordinator.core.events import (
     Answer,
     Answered,

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
+from trypact._shared.protocol.limits import TIMELINE_ENTRIES_MAX
 from trypact_coordinator.core.dependencies import (
     awaiting_compensation,
     descendants,

@@ -4,7 +4,7 @@ from enum import IntEnum
 from typing import Any
 
 import pytest
-from trypact._protocol.limits import JOINED_CALLS_MAX, TIMELINE_ENTRIES_MAX
+from trypact._shared.protocol.limits import JOINED_CALLS_MAX, TIMELINE_ENTRIES_MAX
 from trypact.v1 import admin_pb2, transaction_pb2
 from trypact_coordinator.core.errors import LimitExceeded, XidConflict
 from trypact_coordinator.core.events import (

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol.limits import TRY_HANDLER_FAILURES_MAX
+from trypact._shared.protocol.limits import TRY_HANDLER_FAILURES_MAX
 from trypact_coordinator.core.events import (
     Answer,
     Answered,

@@ -1,7 +1,7 @@
 """The copies of a message for late subscribers stay within the limits of a transaction."""
 
 import pytest
-from trypact._protocol.limits import BRANCHES_MAX, PAYLOAD_BYTES_MAX, TRANSACTION_BYTES_MAX
+from trypact._shared.protocol.limits import BRANCHES_MAX, PAYLOAD_BYTES_MAX, TRANSACTION_BYTES_MAX
 from trypact_coordinator.core.dependencies import new_branches
 from trypact_coordinator.core.topics import fan_out, late_copies
 from trypact_coordinator.core.transaction import BranchSpec, Kind

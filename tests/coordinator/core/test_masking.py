@@ -1,7 +1,7 @@
 """The coordinator stores no secret of a payload in a reason or an error."""
 
 import pytest
-from trypact._protocol.masking import Secrets
+from trypact._shared.protocol.masking import Secrets
 from trypact_coordinator.core.events import (
     Answered,
     Refused,

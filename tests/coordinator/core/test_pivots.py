@@ -1,7 +1,7 @@
 """An operator may close the row of a pivot only while none of its handlers can be running."""
 
 import pytest
-from trypact._protocol.limits import LOST_PIVOT_CALL_MS
+from trypact._shared.protocol.limits import LOST_PIVOT_CALL_MS
 from trypact_coordinator.core.errors import PivotSent
 from trypact_coordinator.core.events import (
     Answer,

@@ -1,7 +1,7 @@
 """Receipts of joined calls: their limits, and their stored form."""
 
 import pytest
-from trypact._protocol.limits import JOINED_CALLS_MAX, RECEIPTS_MAX
+from trypact._shared.protocol.limits import JOINED_CALLS_MAX, RECEIPTS_MAX
 from trypact_coordinator.core.errors import CallNotJoined, LimitExceeded
 from trypact_coordinator.core.events import CommitRequested, RollbackRequested, ServiceCallEnded
 from trypact_coordinator.core.step import step

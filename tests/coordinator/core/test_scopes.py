@@ -1,8 +1,8 @@
 """The rules of scopes, and the secrets of calls."""
 
 import pytest
-from trypact._protocol.call_secrets import derive_secret, is_secret_of_call
-from trypact._protocol.limits import SCOPES_MAX
+from trypact._shared.protocol.call_secrets import derive_secret, is_secret_of_call
+from trypact._shared.protocol.limits import SCOPES_MAX
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded, NotAllowed
 from trypact_coordinator.core.scopes import Rights, check_scopes
 from trypact_coordinator.core.transaction import BranchSpec, Kind

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
+from trypact._shared.protocol.limits import TIMELINE_ENTRIES_MAX
 from trypact_coordinator.core.events import (
     DecideCommand,
     Inspected,

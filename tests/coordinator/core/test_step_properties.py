@@ -6,7 +6,7 @@ commands, and restarts that lose lazy records.
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
+from trypact._shared.protocol.limits import TIMELINE_ENTRIES_MAX
 from trypact_coordinator.core.errors import CallerError
 from trypact_coordinator.core.events import (
     Answered,

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol.limits import (
+from trypact._shared.protocol.limits import (
     REPEATED_ANSWERS_MAX,
     TIMELINE_ENTRIES_MAX,
     TIMEOUT_MS_MAX,

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind, Spec
 from trypact_coordinator.core.validation import (

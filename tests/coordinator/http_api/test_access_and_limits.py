@@ -9,8 +9,8 @@ from pathlib import Path
 import httpx
 import pytest
 from structlog.testing import capture_logs
-from trypact._protocol import limits
-from trypact._protocol.certificate import ServerCertificate
+from trypact._shared.protocol import limits
+from trypact._shared.protocol.certificate import ServerCertificate
 from trypact.v1 import access_pb2, access_pb2_grpc
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.cli.certificates import write_certificates

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import httpx
 import pytest
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from tests.support.harness import Harness
 from tests.support.http_api import JSON, ORDER, RESERVE, connect, head, problem

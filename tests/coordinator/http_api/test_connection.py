@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 from structlog.testing import capture_logs
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact_coordinator.server.http_api import connection
 from trypact_coordinator.server.http_api.connection import Connection, Connections
 

@@ -11,7 +11,7 @@ import httpx
 import pytest
 import trypact
 import yaml
-from trypact._protocol.limits import ACTION_HALF_BYTES_MAX, RUN_ID_BYTES_MAX
+from trypact._shared.protocol.limits import ACTION_HALF_BYTES_MAX, RUN_ID_BYTES_MAX
 from trypact.contrib.http import status_of
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.core import errors as core_errors

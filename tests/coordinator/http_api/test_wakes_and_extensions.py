@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import httpx
 import pytest
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.support.harness import SAGA, Harness, branch, refused, run_harness

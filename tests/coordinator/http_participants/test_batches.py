@@ -11,7 +11,7 @@ from aiohttp import web
 from msgspec.structs import replace
 from standardwebhooks import Webhook
 from structlog.testing import capture_logs
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact_coordinator.core.events import Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation

@@ -14,7 +14,7 @@ import trypact
 from aiohttp import web
 from structlog.testing import capture_logs
 from trypact._client.branches import to_wire
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact.v1 import registry_pb2
 from trypact_coordinator.cli.certificates import write_certificates
 from trypact_coordinator.core.events import Unknown

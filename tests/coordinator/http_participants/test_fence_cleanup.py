@@ -12,7 +12,7 @@ import sqlalchemy as sa
 import structlog
 import trypact
 from msgspec.structs import replace
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.fence import (
     AsyncSqlAlchemyFence,
     DjangoFence,

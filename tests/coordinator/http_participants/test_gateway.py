@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 import trypact
 from structlog.testing import capture_logs
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.runtime.api import registration

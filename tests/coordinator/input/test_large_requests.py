@@ -8,7 +8,7 @@ import httpx
 import pytest
 from google.protobuf.message import DecodeError
 from google.rpc import status_pb2
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact.v1 import initiator_pb2, transaction_pb2
 from trypact_coordinator.core.errors import LimitExceeded
 from trypact_coordinator.server.field_count import check_field_count, parts_of_batch

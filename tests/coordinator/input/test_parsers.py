@@ -14,10 +14,10 @@ from typing import Any
 from google.protobuf.message import DecodeError
 from starlette.requests import Request
 from starlette.responses import Response
-from trypact._command_line.durations import parse_ms, write_ms
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.console.model.search import parse_search
 from trypact_coordinator.core.errors import InvalidArgument
+from trypact_coordinator.duration_syntax import parse_ms, write_ms
 from trypact_coordinator.ports import Query
 from trypact_coordinator.server import field_count
 from trypact_coordinator.server.admin.filter import parse_filter

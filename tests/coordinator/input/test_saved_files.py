@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import trypact
 from trypact._participant.grpc.certificates import certificate_of_environment
-from trypact._protocol.metadata import token_metadata, using_token_file
-from trypact._protocol.signatures import key_of
+from trypact._shared.protocol.metadata import token_metadata, using_token_file
+from trypact._shared.protocol.signatures import key_of
 from trypact._statements import from_file
 from trypact_coordinator.cli.certificates import write_certificates
 from trypact_coordinator.core.errors import BadSetting

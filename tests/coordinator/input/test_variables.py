@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 from trypact._participant.grpc.addresses import with_defaults
-from trypact._protocol.certificate import coordinator_name, has_authority
-from trypact._protocol.metadata import token_metadata
+from trypact._shared.protocol.certificate import coordinator_name, has_authority
+from trypact._shared.protocol.metadata import token_metadata
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.settings import FIELDS, load_settings, variable_of, written_default
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol.limits import BRANCHES_MAX, INLINE_BYTES_MAX
+from trypact._shared.protocol.limits import BRANCHES_MAX, INLINE_BYTES_MAX
 from trypact_coordinator.core.errors import UnreadableRow
 from trypact_coordinator.core.events import Answered, Ok, Pending, Registered
 from trypact_coordinator.core.step_result import Record

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 import pytest
 from msgspec.structs import replace
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, OwnershipLost
 from trypact_coordinator.journal.clustered import writer
 from trypact_coordinator.journal.mysql.journal import MysqlJournal

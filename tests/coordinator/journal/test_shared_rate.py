@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections.abc import AsyncIterator
 
 import pytest
-from trypact._protocol.ids import uuid7
+from trypact._shared.protocol.ids import uuid7
 from trypact_coordinator.core.events import Answer, Ok
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step_result import Call

@@ -7,7 +7,7 @@ coordinator races with both, and stores a refusal if the fence has no row.
 
 from collections.abc import Iterator
 
-from trypact._protocol.ids import LOCAL_COMMIT
+from trypact._shared.protocol.ids import LOCAL_COMMIT
 from trypact_coordinator.core.events import Answer, LocalCommitReported, Ok, Refused
 from trypact_coordinator.core.transaction import Decision, Operation
 from trypact_coordinator.runtime.transactions.wait_conditions import CONDITION_FOR, WaitUntil

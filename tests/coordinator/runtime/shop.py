@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from trypact._protocol.ids import uuid7
+from trypact._shared.protocol.ids import uuid7
 from trypact_coordinator.core.events import (
     Ok,
     Pending,

@@ -2,7 +2,7 @@
 
 import re
 
-from trypact._protocol.ids import uuid7
+from trypact._shared.protocol.ids import uuid7
 from trypact_coordinator.runtime.clock import JournalClock
 
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol.limits import BRANCHES_MAX
+from trypact._shared.protocol.limits import BRANCHES_MAX
 from trypact_coordinator.core.errors import (
     InvalidArgument,
     LimitExceeded,

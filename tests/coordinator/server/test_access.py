@@ -311,7 +311,7 @@ async def test_rotated_token_keeps_its_expiry_unless_it_gets_a_lifetime(harness:
 async def test_stream_is_denied_after_its_first_request(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, first_request: bytes
 ) -> None:
-    monkeypatch.setattr("trypact._protocol.streams.FIRST_REQUEST_TIMEOUT_S", 600)
+    monkeypatch.setattr("trypact._shared.protocol.streams.FIRST_REQUEST_TIMEOUT_S", 600)
     await create_token(harness, "root", "admin")
     stream = harness.channel.stream_stream("/trypact.v1.TransactionService/ExecuteStream")()
     # An immediate denial would arrive during these calls, and the write would fail.
@@ -327,7 +327,7 @@ async def test_stream_is_denied_after_its_first_request(
 async def test_stream_is_denied_when_it_sends_no_request(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trypact._protocol.streams.FIRST_REQUEST_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("trypact._shared.protocol.streams.FIRST_REQUEST_TIMEOUT_S", 0.01)
     await create_token(harness, "root", "admin")
     assert await harness.transactions.ExecuteStream().code() is grpc.StatusCode.UNAUTHENTICATED
 

@@ -19,7 +19,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.symbol_database import Default
 from google.rpc import error_details_pb2, status_pb2
-from trypact._protocol.call_secrets import derive_secret
+from trypact._shared.protocol.call_secrets import derive_secret
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 from trypact_coordinator.server.access import SCOPES
 from trypact_coordinator.server.grpc_server import SERVICES

@@ -1,8 +1,8 @@
 """Parsing and formatting of durations; shortening and sanitizing of text."""
 
 import pytest
-from trypact._command_line.durations import parse_ms, parse_retention_ms, write_ms
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.text import shorten
+from trypact_coordinator.duration_syntax import parse_ms, parse_retention_ms, write_ms
 from trypact_coordinator.durations import briefly, in_words
 from trypact_coordinator.text import one_line
 

@@ -8,9 +8,9 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 import trypact
-from trypact._protocol import channels
-from trypact._protocol.metadata import REVISION_KEY
-from trypact._protocol.revision import REVISION
+from trypact._shared.protocol import channels
+from trypact._shared.protocol.metadata import REVISION_KEY
+from trypact._shared.protocol.revision import REVISION
 from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2
 from trypact_coordinator.audit import AuditQuery
 

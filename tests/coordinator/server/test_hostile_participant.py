@@ -14,8 +14,8 @@ from sqlalchemy import NullPool, create_engine
 from structlog.testing import capture_logs
 from trypact._participant import registration
 from trypact._participant.grpc.certificates import EphemeralCertificate
-from trypact._protocol import limits
-from trypact._protocol.limits import SURPLUS_ANSWERS_MAX
+from trypact._shared.protocol import limits
+from trypact._shared.protocol.limits import SURPLUS_ANSWERS_MAX
 from trypact.fence import SqlAlchemyFence
 from trypact.v1 import admin_pb2, initiator_pb2, participant_pb2, registry_pb2, transaction_pb2
 from trypact_coordinator.core.sentences import CONCEALED

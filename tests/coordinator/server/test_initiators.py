@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact.v1 import initiator_pb2
 from trypact.v1.transaction_pb2 import Answer, Decision, Operation
 

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from trypact._protocol.ids import uuid7
+from trypact._shared.protocol.ids import uuid7
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.journal.memory import MemoryJournal

@@ -3,8 +3,8 @@
 import re
 
 import pytest
-from trypact._protocol.metadata import REVISION_KEY
-from trypact._protocol.revision import OLDEST_REVISION, REVISION
+from trypact._shared.protocol.metadata import REVISION_KEY
+from trypact._shared.protocol.revision import OLDEST_REVISION, REVISION
 from trypact.v1 import initiator_pb2
 
 from tests.support.harness import Harness, branch, refused

@@ -11,7 +11,7 @@ import structlog
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from msgspec.structs import replace
-from trypact._protocol.ids import uuid7
+from trypact._shared.protocol.ids import uuid7
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.core.errors import CannotListen, InvariantViolated, NotLoopback, Overloaded
 from trypact_coordinator.journal.memory import MemoryJournal

@@ -8,7 +8,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from trypact._protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
+from trypact._shared.protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
 from trypact.v1 import admin_pb2
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.core.errors import JournalUnavailable

@@ -9,7 +9,7 @@ import grpc
 import pytest
 import pytest_asyncio
 import structlog
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact.v1.transaction_pb2 import Answer as WireAnswer
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call

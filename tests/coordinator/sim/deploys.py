@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from trypact._protocol.ids import uuid7
+from trypact._shared.protocol.ids import uuid7
 from trypact_coordinator.audit import AuditQuery
 from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.core.events import Answer, Ok

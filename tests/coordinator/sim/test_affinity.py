@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact.v1 import registry_pb2
 from trypact_coordinator.core.events import CommitRequested
 from trypact_coordinator.core.transaction import BranchSpec, Kind, Spec

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol.limits import (
+from trypact._shared.protocol.limits import (
     AUDIT_ADDRESSES_MAX,
     AUDITED_CALLS_MAX,
     AUDITED_CALLS_WITHOUT_EFFECT_MAX,

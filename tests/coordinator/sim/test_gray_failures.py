@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol.limits import HANDOVERS_PER_HOUR_MAX
+from trypact._shared.protocol.limits import HANDOVERS_PER_HOUR_MAX
 from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.ports import Credential, Instance

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol.limits import SKIP_WAIT_MS
+from trypact._shared.protocol.limits import SKIP_WAIT_MS
 from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact.testing._environment import SETTINGS
 from trypact.v1 import admin_pb2

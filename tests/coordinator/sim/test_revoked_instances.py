@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol import limits
-from trypact._protocol.ids import uuid7
+from trypact._shared.protocol import limits
+from trypact._shared.protocol.ids import uuid7
 from trypact_coordinator.audit import AuditEntry, AuditQuery
 from trypact_coordinator.core.errors import (
     NotAllowed,

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact_coordinator.core.errors import (
     LimitExceeded,
     Overloaded,

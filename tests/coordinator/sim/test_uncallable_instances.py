@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 
 import pytest
-from trypact._protocol.ids import uuid7
+from trypact._shared.protocol.ids import uuid7
 from trypact_coordinator.core.errors import ParticipantUnavailable, ShuttingDown
 from trypact_coordinator.core.events import Answer, Ok, Unknown
 from trypact_coordinator.core.policy import Policy

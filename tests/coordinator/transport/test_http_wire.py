@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from trypact._participant.http.json_calls import call_of
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (

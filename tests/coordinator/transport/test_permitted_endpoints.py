@@ -1,8 +1,8 @@
 """The endpoints that participants may register, and the targets that gRPC receives for them."""
 
 import pytest
-from trypact._protocol.channels import Target
-from trypact._protocol.connection_faults import Fault
+from trypact._shared.protocol.channels import Target
+from trypact._shared.protocol.connection_faults import Fault
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.ports import Endpoint
 from trypact_coordinator.settings import load_settings

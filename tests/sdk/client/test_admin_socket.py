@@ -3,7 +3,7 @@
 import socket
 
 import pytest
-from trypact._protocol.admin_socket import local_socket
+from trypact._shared.protocol.admin_socket import local_socket
 
 
 def test_local_socket_is_used_only_while_a_process_listens_on_it(

@@ -13,7 +13,7 @@ import pytest
 import trypact
 from trypact import errors
 from trypact._client import rpc
-from trypact._protocol.limits import OPERATION_KEY_BYTES_MAX
+from trypact._shared.protocol.limits import OPERATION_KEY_BYTES_MAX
 from trypact.contrib.http import status_of
 
 from tests.support.waiting import until

@@ -17,7 +17,7 @@ from trypact._client.propagation import (
     current_transaction,
     extract,
 )
-from trypact._protocol.limits import BRANCH_ID_BYTES_MAX
+from trypact._shared.protocol.limits import BRANCH_ID_BYTES_MAX
 
 from tests.support.waiting import SECONDS_MAX
 

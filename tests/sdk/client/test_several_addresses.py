@@ -10,7 +10,7 @@ from trypact import tcc
 from trypact._client import routes, rpc
 from trypact._enums import Kind
 from trypact._participant.registration import Registration, registration_request
-from trypact._protocol import channels
+from trypact._shared.protocol import channels
 
 from tests.support.servers.process import free_address
 from tests.support.servers.proxy import Proxy

@@ -26,7 +26,7 @@ from trypact import errors
 from trypact._client import connection, sync_connection
 from trypact._client.redirection import isolated
 from trypact._client.routes import embedded_at
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.contrib import flask
 from trypact.fence import SqlAlchemyFence
 from trypact.outbox import Outbox

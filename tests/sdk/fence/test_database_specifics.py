@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from trypact._call import PENDING, IncomingCall, Ok
 from trypact._drivers.sqlalchemy import sqlite
 from trypact._enums import Kind, Operation
-from trypact._protocol.limits import RESULT_BYTES_MAX
+from trypact._shared.protocol.limits import RESULT_BYTES_MAX
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError
 from trypact.fence import (
     PsycopgFence,

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from trypact._call import IncomingCall
+from trypact._diagnostics.outage_log import OutageLog
 from trypact._enums import Kind, Operation
-from trypact._outage_log import OutageLog
 from trypact._participant.calls.answers import to_wire
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.handlers.actions import Actions

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import trypact
-from trypact._protocol.limits import RESULT_BYTES_MAX
+from trypact._shared.protocol.limits import RESULT_BYTES_MAX
 from trypact.fence import ExternalFence
 from trypact.testing import Environment
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Column, Engine, Integer, MetaData, NullPool, Table, event, insert, text
 from sqlalchemy.exc import DBAPIError
-from trypact._drivers.sqlalchemy import engines
+from trypact._drivers.sqlalchemy import engine_factories
 from trypact.fence import postgresql_engine
 
 from tests.support.servers.postgres import PostgresServer
@@ -46,7 +46,7 @@ def test_postgresql_engine_replaces_idle_connections_after_restart(
     with engine.connect(), engine.connect():
         pass
     terminate_sessions(postgres_server, engine)
-    monkeypatch.setattr(engines, "TESTED_AFTER_S", 0.0)
+    monkeypatch.setattr(engine_factories, "TESTED_AFTER_S", 0.0)
 
     with engine.connect() as one, engine.connect() as other:
         assert [one.scalar(text("SELECT 1")), other.scalar(text("SELECT 1"))] == [1, 1]
@@ -55,7 +55,7 @@ def test_postgresql_engine_replaces_idle_connections_after_restart(
 def test_postgresql_engine_does_not_test_connections_in_use(
     engine: Engine, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engines, "TESTED_AFTER_S", 60.0)
+    monkeypatch.setattr(engine_factories, "TESTED_AFTER_S", 60.0)
     with engine.connect():
         pass
     terminate_sessions(postgres_server, engine)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trypact
 from django.db import connections
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact._enums import Kind, Operation
 from trypact.testing import Environment, assert_atomic, conformance
 from trypact.testing._conformance_suite.case_run import ActionUnderTest, CaseRun

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from trypact._call import IncomingCall
 from trypact._enums import Kind, Operation
-from trypact._protocol.limits import RESULT_BYTES_MAX
+from trypact._shared.protocol.limits import RESULT_BYTES_MAX
 from trypact.fence import SqlAlchemyFence
 from trypact.fence import _routines as routines
 

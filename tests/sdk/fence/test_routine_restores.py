@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.fence._columns import identified_at
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation

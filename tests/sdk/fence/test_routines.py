@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, create_engine, inspect, make_url
 from trypact._call import IncomingCall
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact._enums import Kind, Operation
-from trypact._protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
+from trypact._shared.protocol.text import shorten
 from trypact.errors import (
     AlreadyCompleted,
     CancelledBeforeCompletion,

@@ -28,9 +28,9 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from trypact import fence as fences
 from trypact._call import IncomingCall, Ok
 from trypact._database import deadline, time_limits
-from trypact._drivers.sqlalchemy import engines
-from trypact._drivers.sqlalchemy.engine_connections import EngineConnections
+from trypact._drivers.sqlalchemy import engine_factories
 from trypact._drivers.sqlalchemy.fence_pool import connect_in_fence_pool
+from trypact._drivers.sqlalchemy.pool_checkout import EngineConnections
 from trypact._enums import Kind, Operation
 from trypact._participant.grpc.server import SERVICE
 from trypact.errors import FenceUnavailable
@@ -163,7 +163,7 @@ async def test_async_pre_ping_ends_at_the_deadline(
 def test_ping_of_postgresql_engine_ends_at_the_deadline(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engines, "TESTED_AFTER_S", 0.0)
+    monkeypatch.setattr(engine_factories, "TESTED_AFTER_S", 0.0)
     engine = fences.postgresql_engine(database.url)
     with filled(engine):
         database.check_recovery(partial(run_try, fences.SqlAlchemyFence(engine)))

@@ -14,7 +14,7 @@ from sqlalchemy.util import await_only
 from trypact._call import Ok
 from trypact._database import time_limits
 from trypact._database.errors import is_read_only
-from trypact._drivers.sqlalchemy import engine_connections
+from trypact._drivers.sqlalchemy import pool_checkout
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence
 
@@ -54,7 +54,7 @@ def sleeping(statement: str) -> Any:
 def test_slow_statement_of_a_handler_outlasts_the_connect_timeout(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engine_connections, "CONNECT_TIMEOUT_S", 2)
+    monkeypatch.setattr(pool_checkout, "CONNECT_TIMEOUT_S", 2)
     shop.engine.dispose()
 
     handler = sleeping("DO SLEEP(2.2)")
@@ -130,7 +130,7 @@ def test_fence_stops_connecting_when_the_server_is_silent(
         shop.engine.dispose()
     proxy.proxy.is_silent = True
     with monkeypatch.context() as patch:
-        patch.setattr(engine_connections, "CONNECT_TIMEOUT_S", 1)
+        patch.setattr(pool_checkout, "CONNECT_TIMEOUT_S", 1)
         with pytest.raises(FenceUnavailable, match=r"timeout|timed out|within 1 s"):
             shop.run("try")
     proxy.proxy.is_silent = False

@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 
 from trypact._enums import Kind, Operation
-from trypact._protocol.signatures import key_of
+from trypact._shared.protocol.signatures import key_of
 from trypact.testing._conformance_suite import run_cases
 from trypact.testing._conformance_suite.case_run import ActionUnderTest, Branch, CaseRun
 from trypact.testing._conformance_suite.cases import CASES, RETRY_MUST, Case

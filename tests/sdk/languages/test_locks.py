@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from trypact._protocol.signatures import key_of
+from trypact._shared.protocol.signatures import key_of
 from trypact.testing._conformance_suite.http_target import HttpTarget
 
 from tests.sdk.languages.recipes import start_recipes

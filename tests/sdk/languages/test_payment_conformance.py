@@ -7,7 +7,7 @@ import socket
 from contextlib import AsyncExitStack
 
 import pytest
-from trypact._protocol.signatures import SECRET_VARIABLE
+from trypact._shared.protocol.signatures import SECRET_VARIABLE
 
 from tests.sdk.languages import wallet
 from tests.sdk.languages.pay_later import EXAMPLE, shop_command

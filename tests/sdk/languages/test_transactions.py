@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import pytest
 from trypact._enums import Kind
-from trypact._protocol.signatures import key_of
+from trypact._shared.protocol.signatures import key_of
 from trypact.testing._conformance_suite import run_cases
 from trypact.testing._conformance_suite.case_run import ActionUnderTest
 from trypact.testing._conformance_suite.cases import CASES

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
-from trypact._protocol.limits import TOPIC_BYTES_MAX
+from trypact._shared.protocol.limits import TOPIC_BYTES_MAX
 from trypact.contrib import _gauge_query as gauge_query
 from trypact.contrib.otel import observe_messages
 from trypact.outbox import BranchPublisher, EventPublisher, Message, Relay, State, _branches, _relay

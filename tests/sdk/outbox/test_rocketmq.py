@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from trypact._ids import new_xid
+from trypact import new_xid
 from trypact.errors import InvalidRequest
 from trypact.inbox import Delivery
 from trypact.outbox import (

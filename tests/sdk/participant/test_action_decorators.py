@@ -12,7 +12,7 @@ import pytest
 import trypact
 from trypact import Action, Call, instrumentation
 from trypact._call import IncomingCall, Ok, Refused
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.calls.scheduler import Scheduler

@@ -80,7 +80,7 @@ async def test_participant_checks_the_call_key_before_it_decodes(world: World, m
 async def test_participant_rejects_stream_after_its_first_request(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trypact._protocol.streams.FIRST_REQUEST_TIMEOUT_S", 600)
+    monkeypatch.setattr("trypact._shared.protocol.streams.FIRST_REQUEST_TIMEOUT_S", 600)
     async with grpc.aio.insecure_channel(endpoint_of(world)) as channel:
         stub: Any = participant_pb2_grpc.ParticipantServiceStub(channel)
         stream = stub.CallStream()

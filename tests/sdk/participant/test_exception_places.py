@@ -9,7 +9,7 @@ import grpc
 import pytest
 import trypact
 from trypact import counter
-from trypact._code_places import Place, raising_place
+from trypact._diagnostics.code_places import Place, raising_place
 from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, async_sqlite_engine, sqlite_engine
 from trypact.v1 import participant_pb2, participant_pb2_grpc
 

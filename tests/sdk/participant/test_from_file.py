@@ -19,7 +19,7 @@ import pytest
 import trypact
 from click.testing import CliRunner
 from trypact._call import IncomingCall
-from trypact._code_places import UNKNOWN_PLACE, calling_place
+from trypact._diagnostics.code_places import UNKNOWN_PLACE, calling_place
 from trypact._enums import Kind, Operation
 from trypact._statements.cli import serve
 from trypact._statements.from_file import load

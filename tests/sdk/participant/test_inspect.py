@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from sqlalchemy import Engine
 from trypact import _enums as enums
 from trypact._call import IncomingCall
-from trypact._clock import now_us
-from trypact._protocol import limits
+from trypact._concurrency.clock import now_us
+from trypact._shared.protocol import limits
 from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, async_sqlite_engine, sqlite_engine
 from trypact.testing import Environment
 from trypact.v1.participant_pb2 import InspectResponse

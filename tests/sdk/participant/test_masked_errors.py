@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from sqlalchemy import event, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
-from trypact._masked_errors import masked
+from trypact._diagnostics.masked_errors import masked
 from trypact.contrib.otel import ClientSpans, HandlerSpans
 from trypact.fence import SqlAlchemyFence, after_transaction, sqlite_engine
 from trypact.inbox import Consumer, Inbox

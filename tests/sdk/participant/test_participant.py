@@ -20,10 +20,10 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from sqlalchemy import Connection
 from structlog.testing import capture_logs
 from trypact import errors
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact._enums import Kind
 from trypact._participant.registration import Registration, registration_request
-from trypact._protocol.limits import EXCEPTION_MESSAGE_BYTES_MAX
+from trypact._shared.protocol.limits import EXCEPTION_MESSAGE_BYTES_MAX
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 from trypact_coordinator.core.transaction import Failure

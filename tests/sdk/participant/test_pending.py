@@ -10,7 +10,7 @@ import pytest
 import trypact
 from sqlalchemy import Connection, text
 from trypact import Call, errors, tcc
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact._enums import Operation
 from trypact._participant.completion import AsyncPendingCompleter, CompletionResult
 from trypact._participant.grpc.server import ParticipantServer

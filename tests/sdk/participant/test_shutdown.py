@@ -10,7 +10,7 @@ import trypact
 from trypact import tcc
 from trypact._participant import registration
 from trypact._participant.grpc.server import ParticipantServer
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact._web.service import Service
 from trypact.fence import sqlite_engine
 

@@ -12,7 +12,7 @@ import pytest
 import trypact
 from msgspec.structs import replace
 from sqlalchemy import Connection
-from trypact._protocol import metadata
+from trypact._shared.protocol import metadata
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.v1 import admin_pb2, initiator_pb2, registry_pb2
 from trypact_coordinator.bootstrap import running

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 
 import trypact
 from trypact._call import Answer, IncomingCall, Ok, Pending, PendingType, Refused
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact._enums import Operation
 from trypact.errors import Refuse, TryTooLate
 from trypact.fence import Fence

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from trypact import Participant
-from trypact._protocol.signatures import key_of
+from trypact._shared.protocol.signatures import key_of
 from trypact.testing._conformance_suite.http_target import HttpTarget
 from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget, Target
 

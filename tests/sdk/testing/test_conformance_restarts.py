@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 import pytest
 from aiohttp import test_utils, web
 from trypact._enums import Kind
-from trypact._protocol.signatures import key_of
+from trypact._shared.protocol.signatures import key_of
 from trypact.testing._conformance_suite import run_cases
 from trypact.testing._conformance_suite.case_run import ActionUnderTest
 from trypact.testing._conformance_suite.cases import CASES

@@ -14,7 +14,7 @@ import trypact
 from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 from trypact import message, notice, saga, tcc
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.fence import AsyncSqlAlchemyFence
 from trypact.testing import Environment, HandlerTimeout, NotAtomic, assert_atomic
 from trypact.testing import _virtual_time as virtual_time
@@ -170,7 +170,9 @@ async def test_try_is_not_late_when_only_real_time_passes(
 ) -> None:
     # Each reading of the machine's clock follows a pause of 10 s, as at a breakpoint.
     readings = itertools.count(now_us() * 1_000, 10 * 10**9)
-    monkeypatch.setattr("trypact._clock.time", SimpleNamespace(time_ns=lambda: next(readings)))
+    monkeypatch.setattr(
+        "trypact._concurrency.clock.time", SimpleNamespace(time_ns=lambda: next(readings))
+    )
 
     assert (await env.execute("order.submit", [RESERVE])).confirmed
     assert "TRY_TOO_LATE" not in env.timeline()

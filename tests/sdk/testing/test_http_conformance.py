@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Callable, Mapping
 import pytest
 import standardwebhooks
 from aiohttp import test_utils, web
-from trypact._clock import now_us
-from trypact._protocol import signatures
+from trypact._concurrency.clock import now_us
+from trypact._shared.protocol import signatures
 
 from tests.support.cli import run
 from tests.timeouts import LONG_S

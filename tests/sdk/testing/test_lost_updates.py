@@ -14,7 +14,7 @@ import trypact
 from sqlalchemy import Connection, Engine, create_engine, text
 from trypact import counter
 from trypact._enums import Kind
-from trypact._protocol.signatures import key_of
+from trypact._shared.protocol.signatures import key_of
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 from trypact.fence._fence import SLOW_COMMIT_MS_MIN
 from trypact.testing import NotConformant, conformance

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import trypact
 from trypact import Refuse, saga, statement
-from trypact._protocol.limits import REASON_BYTES_MAX, REFUSAL_CODE_CHARACTERS_MAX
+from trypact._shared.protocol.limits import REASON_BYTES_MAX, REFUSAL_CODE_CHARACTERS_MAX
 from trypact.testing import Environment
 
 from tests.sdk.testing.warehouse import Warehouse

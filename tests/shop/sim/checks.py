@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from sqlalchemy import Select, select
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.transaction import SETTLED
 from trypact_coordinator.journal.row import labels_of

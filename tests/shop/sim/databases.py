@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import Engine, delete, event
 from trypact import Participant
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.fence import SqlAlchemyFence
 from trypact.outbox import Outbox
 from trypact_shop.participants.order.storage.tables import order_event

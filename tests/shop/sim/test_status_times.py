@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact_shop.v1 import order_pb2, return_pb2
 
 from tests.shop.sim.actions import Purchase, receive, ship

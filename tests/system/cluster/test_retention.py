@@ -12,7 +12,7 @@ import pytest
 import trypact
 from redis.asyncio import Redis
 from sqlalchemy import Engine, inspect, text
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.fence import SqlAlchemyFence, postgresql_engine
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message, Outbox, RedisPublisher, RedisSubscription, Relay, RelayConfig

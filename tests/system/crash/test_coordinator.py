@@ -10,7 +10,7 @@ from typing import Any
 import grpc.aio
 import pytest
 import trypact
-from trypact._ids import new_xid
+from trypact import new_xid
 from trypact.v1 import admin_pb2, admin_pb2_grpc
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 import trypact
-from trypact import errors
-from trypact._ids import new_xid
+from trypact import errors, new_xid
 
 from tests.support.counting_participant import Account
 from tests.support.repository import ROOT

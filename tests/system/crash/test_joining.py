@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 import trypact
-from trypact._ids import new_xid
+from trypact import new_xid
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
 from tests.support.counting_participant import TOTAL, Account, Move, participant_of

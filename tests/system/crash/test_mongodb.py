@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import trypact
 from pymongo import MongoClient
-from trypact._ids import new_xid
+from trypact import new_xid
 
 from tests.support.repository import ROOT
 from tests.support.servers.mongodb import ReplicaSet, ShardedCluster

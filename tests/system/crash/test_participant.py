@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import trypact
-from trypact._ids import new_xid
+from trypact import new_xid
 
 from tests.support.counting_participant import TOTAL, Account
 from tests.support.marks import soak_except

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import trypact
-from trypact._ids import new_xid
+from trypact import new_xid
 
 from tests.support.repository import ROOT
 from tests.support.servers.process import ServerProcess

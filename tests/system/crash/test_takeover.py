@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import trypact
-from trypact._ids import new_xid
+from trypact import new_xid
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
 from tests.support.counting_participant import Account, participant_of

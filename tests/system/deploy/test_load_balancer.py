@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import httpx
 import pytest
-from trypact._protocol.limits import HTTP_BODY_BYTES_MAX
+from trypact._shared.protocol.limits import HTTP_BODY_BYTES_MAX
 from trypact_coordinator.cli.certificates import write_certificates
 
 from tests.support import cli

@@ -11,7 +11,7 @@ from socket import inet_aton
 
 import pytest
 from ruamel.yaml import YAML
-from trypact._protocol.metadata import CALL_KEY
+from trypact._shared.protocol.metadata import CALL_KEY
 
 from tests.support.pages import sections
 from tests.support.repository import ROOT

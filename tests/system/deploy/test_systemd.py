@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from trypact._command_line.durations import parse_ms
+from trypact_coordinator.duration_syntax import parse_ms
 from trypact_coordinator.settings import load_settings
 
 from tests.support.commands import usage_error

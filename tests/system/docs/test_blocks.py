@@ -75,13 +75,17 @@ def test_programs_use_documented_names(folder: str) -> None:
 def test_name_check_reports_undocumented_names() -> None:
     tree = ast.parse(
         "from trypact import fence\n"
-        "from trypact._clock import now_us\n"
+        "from trypact._concurrency.clock import now_us\n"
         "from trypact.fence import OracleFence, RedisFence\n"
         "trypact.Clint\n"
         "trypact.testing.Environment\n"
         "trypact.Client"
     )
 
-    undocumented = ["trypact._clock.now_us", "trypact.fence.OracleFence", "trypact.Clint"]
+    undocumented = [
+        "trypact._concurrency.clock.now_us",
+        "trypact.fence.OracleFence",
+        "trypact.Clint",
+    ]
     assert list(missing(tree)) == undocumented
     assert list(missing(ast.parse("import trypact.outbox, trypact._call"))) == ["trypact._call"]

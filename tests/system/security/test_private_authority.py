@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import create_async_engine
 from trypact import outbox
-from trypact._drivers.sqlalchemy.engine_drivers import engine_driver
+from trypact._drivers.sqlalchemy.driver_differences import engine_driver
 from trypact._enums import Operation
-from trypact._protocol.certificate import ClientTls
+from trypact._shared.protocol.certificate import ClientTls
 from trypact.fence import RedisFence
 from trypact.testing._conformance_suite.http_target import HttpTarget
 from trypact.v1.participant_pb2 import BranchCall

@@ -7,7 +7,7 @@ import json
 import os
 
 import pytest
-from trypact._masked_errors import masked
+from trypact._diagnostics.masked_errors import masked
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.settings import load_settings
 

@@ -16,7 +16,7 @@ import trypact
 from click.testing import CliRunner
 from sqlalchemy import MetaData
 from structlog.testing import capture_logs
-from trypact._security.urls import hide_secrets, url_problem
+from trypact._shared.security.urls import hide_secrets, url_problem
 from trypact._statements.cli import serve
 from trypact.fence import postgresql_engine, sqlite_engine
 from trypact.inbox._cli import inbox

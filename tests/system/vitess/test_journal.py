@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost, RowLocked
 from trypact_coordinator.embedded.journal_place import place_beside_fence
 from trypact_coordinator.journal import copying, maintenance, open_journal

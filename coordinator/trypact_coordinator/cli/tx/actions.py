@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import click
-from trypact._command_line.durations import write_ms
 from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.cli.connection import (
@@ -22,6 +21,7 @@ from trypact_coordinator.cli.connection import (
 )
 from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Format, output_option, print_prose, print_rows
+from trypact_coordinator.duration_syntax import write_ms
 from trypact_coordinator.message_fields import skip_advice, state_name
 
 journal_only_option = click.option(

@@ -5,8 +5,8 @@ import sys
 from typing import Any
 
 import click
-from trypact._protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX
-from trypact._protocol.metadata import token_metadata
+from trypact._shared.protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX
+from trypact._shared.protocol.metadata import token_metadata
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.admin_client import AdminClient

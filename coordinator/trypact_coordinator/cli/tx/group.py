@@ -7,9 +7,8 @@ from threading import Event
 from typing import Any
 
 import click
-from trypact._command_line.command_group import CommandGroup
-from trypact._command_line.durations import write_ms
-from trypact._protocol.limits import PAGE_SIZE_MAX
+from trypact._shared.command_line.command_group import CommandGroup
+from trypact._shared.protocol.limits import PAGE_SIZE_MAX
 from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.admin_client import AdminClient
@@ -44,6 +43,7 @@ from trypact_coordinator.cli.tx.show import (
     print_transaction,
 )
 from trypact_coordinator.console.model.search import HOW_WORDS_MATCH, RETENTION
+from trypact_coordinator.duration_syntax import write_ms
 from trypact_coordinator.durations import briefly
 from trypact_coordinator.explanation_text import as_text
 from trypact_coordinator.message_fields import (

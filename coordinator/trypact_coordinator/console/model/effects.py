@@ -1,10 +1,10 @@
 """Describes what a command has done to a transaction, or why it can do nothing."""
 
-from trypact._command_line.durations import parse_ms, write_ms
 from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.console.model.commands import CommandText
 from trypact_coordinator.console.model.times import date_and_time
+from trypact_coordinator.duration_syntax import parse_ms, write_ms
 from trypact_coordinator.message_fields import micros
 
 _DECISIONS = {

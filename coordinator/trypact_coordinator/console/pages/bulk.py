@@ -4,7 +4,7 @@ import asyncio
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
-from trypact._protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX
+from trypact._shared.protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.admin_client import AdminApiError

@@ -5,7 +5,7 @@ from urllib.parse import urlencode
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
-from trypact._protocol.limits import REMAINING_COUNT_MAX
+from trypact._shared.protocol.limits import REMAINING_COUNT_MAX
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.admin_client import AdminApiError

@@ -22,7 +22,7 @@ from typing import Any, ClassVar, NoReturn
 
 from msgspec import json
 from msgspec.structs import asdict
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost, RowLocked
 from trypact_coordinator.journal.clustered.database import (

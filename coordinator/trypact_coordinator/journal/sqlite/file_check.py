@@ -9,7 +9,7 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
-from trypact._security.private_files import create_private
+from trypact._shared.security.private_files import create_private
 
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.sqlite.connection import SQL

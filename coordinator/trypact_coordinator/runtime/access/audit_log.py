@@ -12,14 +12,14 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
-from trypact._protocol.limits import (
+from trypact._shared.protocol.limits import (
     AUDIT_ADDRESSES_MAX,
     AUDIT_TARGETS_MAX,
     AUDITED_CALLS_MAX,
     AUDITED_CALLS_WITHOUT_EFFECT_MAX,
     REMAINING_COUNT_MAX,
 )
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.text import shorten
 
 from trypact_coordinator.audit import (
     NO_EFFECT,

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 
 from msgspec.structs import replace
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (

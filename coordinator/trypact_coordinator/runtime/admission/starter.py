@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from trypact._protocol.limits import WAITING_STARTS_MAX
+from trypact._shared.protocol.limits import WAITING_STARTS_MAX
 
 from trypact_coordinator.core.errors import (
     CoordinatorError,

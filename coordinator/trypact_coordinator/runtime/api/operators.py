@@ -5,9 +5,8 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 
 from msgspec.structs import replace
-from trypact._command_line.durations import write_ms
-from trypact._protocol.attempts import earlier_attempts, later_attempts
-from trypact._protocol.limits import (
+from trypact._shared.protocol.attempts import earlier_attempts, later_attempts
+from trypact._shared.protocol.limits import (
     ACTOR_BYTES_MAX,
     PAGE_SIZE_MAX,
     REASON_BYTES_MAX,
@@ -31,6 +30,7 @@ from trypact_coordinator.core.events import (
 )
 from trypact_coordinator.core.transaction import Decision, Transaction
 from trypact_coordinator.core.validation import check_size, check_xid
+from trypact_coordinator.duration_syntax import write_ms
 from trypact_coordinator.ports import Backlog, CauseCount, Journal, Page, Query
 from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.api.initiators import Initiators

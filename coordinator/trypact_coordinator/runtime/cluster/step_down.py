@@ -18,7 +18,7 @@ Most minor rules prevent a handover when a fault affects all coordinators alike.
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from trypact._protocol.limits import HANDOVERS_PER_HOUR_MAX
+from trypact._shared.protocol.limits import HANDOVERS_PER_HOUR_MAX
 
 from trypact_coordinator.ports import Health, Member
 

@@ -10,7 +10,7 @@ import contextlib
 from collections import OrderedDict
 from collections.abc import Callable
 
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import SETTLED, Operation, Transaction

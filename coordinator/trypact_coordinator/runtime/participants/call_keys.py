@@ -8,8 +8,8 @@ import base64
 import secrets
 
 from msgspec.structs import replace
-from trypact._protocol import limits
-from trypact._protocol.signatures import SECRET_PREFIX
+from trypact._shared.protocol import limits
+from trypact._shared.protocol.signatures import SECRET_PREFIX
 
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.ports import Instance

@@ -22,7 +22,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
-from trypact._protocol.limits import INSPECTED_BRANCHES_MAX, INSPECTED_ROWS_MAX, ORPHANED_XIDS_MAX
+from trypact._shared.protocol.limits import (
+    INSPECTED_BRANCHES_MAX,
+    INSPECTED_ROWS_MAX,
+    ORPHANED_XIDS_MAX,
+)
 
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND

@@ -14,7 +14,7 @@ from collections.abc import Coroutine
 from functools import partial
 
 from msgspec.structs import replace
-from trypact._protocol.ids import UNKNOWN_FENCE
+from trypact._shared.protocol.ids import UNKNOWN_FENCE
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, JournalError, UnknownParticipant

@@ -11,7 +11,7 @@ nothing. New transactions wait in the `Starter` while the instance may still be 
 import asyncio
 import contextlib
 
-from trypact._protocol.ids import PING_BRANCH
+from trypact._shared.protocol.ids import PING_BRANCH
 
 from trypact_coordinator.core.errors import InvalidArgument, JournalError
 from trypact_coordinator.core.events import Unknown

@@ -5,7 +5,7 @@ deregister both. A restarted process keeps its name, and replaces its predecesso
 """
 
 from msgspec.structs import replace
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.logs import Logger

@@ -7,7 +7,7 @@ then wait for an instance that declares the topic. Only an operator ends a subsc
 from collections.abc import Mapping
 
 from msgspec.structs import replace
-from trypact._protocol.limits import INHERITED_TOPICS_MAX
+from trypact._shared.protocol.limits import INHERITED_TOPICS_MAX
 
 from trypact_coordinator.core.errors import LimitExceeded
 from trypact_coordinator.logs import Logger

@@ -7,7 +7,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from msgspec.structs import replace
-from trypact._protocol.results import result_difference
+from trypact._shared.protocol.results import result_difference
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.dependencies import new_branches

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.transaction import State

@@ -13,8 +13,8 @@ import struct
 from pathlib import Path
 
 import grpc
-from trypact._protocol import health
-from trypact._protocol.channels import ConnectionFailed
+from trypact._shared.protocol import health
+from trypact._shared.protocol.channels import ConnectionFailed
 
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.logs import Logger

@@ -4,7 +4,7 @@
 
 from typing import Any
 
-from trypact._protocol.limits import (
+from trypact._shared.protocol.limits import (
     BRANCHES_MAX,
     DATABASE_BYTES_MAX,
     INSPECT_CURSOR_BYTES_MAX,

@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Iterable, Sequence
 
-from trypact._protocol.masking import MASK, Secrets, is_secret
+from trypact._shared.protocol.masking import MASK, Secrets, is_secret
 
 
 def redact(data: bytes, keys: Sequence[str]) -> bytes:

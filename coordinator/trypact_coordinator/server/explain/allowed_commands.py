@@ -9,8 +9,7 @@ evidence.
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from trypact._command_line.durations import write_ms
-from trypact._protocol.limits import TIMEOUT_MS_MAX
+from trypact._shared.protocol.limits import TIMEOUT_MS_MAX
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.core.causes import branch_cause_id
@@ -35,6 +34,7 @@ from trypact_coordinator.core.transaction import (
     Decision,
     Transaction,
 )
+from trypact_coordinator.duration_syntax import write_ms
 from trypact_coordinator.server.explain.headline import outstanding_call
 from trypact_coordinator.server.explain.pivots import COMMAND_KIND_FOR_PIVOT, named_branch_ids
 from trypact_coordinator.server.explain.progress import (

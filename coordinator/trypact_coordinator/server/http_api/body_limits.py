@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import msgspec
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.transaction import Spec

@@ -24,7 +24,7 @@ from urllib.parse import unquote
 
 import httptools
 from starlette.types import ASGIApp, Message, Scope
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.logs import Logger

@@ -16,7 +16,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
-from trypact._protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
+from trypact._shared.protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
 
 from trypact_coordinator.core.errors import JournalError, JournalUnavailable
 from trypact_coordinator.core.policy import MILLISECOND, SECOND

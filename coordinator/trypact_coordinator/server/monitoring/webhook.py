@@ -15,8 +15,8 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import unquote_to_bytes, urlsplit
 
-from trypact._protocol.certificate import without_strict_checks
-from trypact._protocol.signatures import key_of, signed_headers
+from trypact._shared.protocol.certificate import without_strict_checks
+from trypact._shared.protocol.signatures import key_of, signed_headers
 
 _TIMEOUT_S = 5.0
 _RESPONSE_BYTES_MAX = 300

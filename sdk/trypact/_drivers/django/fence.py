@@ -6,7 +6,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from sqlalchemy import MetaData
 
 from trypact._call import Ok, Refused
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact._database.running_handler import in_users_thread
 from trypact._drivers.django.database import DjangoDatabase
 from trypact._enums import Operation

@@ -30,9 +30,9 @@ from psycopg.pq.abc import PGconn, PGresult
 from psycopg.waiting import Ready, Wait
 
 from trypact._call import COMMIT_HOOK, HID_DATABASE_ERROR
+from trypact._concurrency.greenlets import await_only
 from trypact._database.compiled import Parameters
 from trypact._database.queries import Result
-from trypact._greenlets import await_only
 
 Statements = Iterable[tuple[str | bytes, Parameters | None]]
 _Driver = Connection[object] | AsyncConnection[object]

@@ -13,7 +13,7 @@ from typing import Any, Final
 import redis
 from redis import asyncio, exceptions
 
-from trypact._validation import require_number
+from trypact._diagnostics.arguments import require_number
 
 Client = redis.Redis | redis.RedisCluster | asyncio.Redis | asyncio.RedisCluster
 Command = Sequence[Any]

@@ -10,11 +10,11 @@ from functools import partial
 from sqlalchemy import Table
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
+from trypact._concurrency.greenlets import greenlet_spawn
 from trypact._drivers.sqlalchemy.database import AsyncSource
 from trypact._drivers.sqlalchemy.fence import database_and_table
 from trypact._enums import Operation
-from trypact._greenlets import greenlet_spawn
 from trypact.fence._sql.fence import SqlFence
 
 

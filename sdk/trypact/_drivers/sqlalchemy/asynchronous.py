@@ -23,12 +23,12 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, async_scoped_session
 
 from trypact._call import NEVER_AWAITED
+from trypact._concurrency.greenlets import await_only
 from trypact._database.running_handler import (
     RunningTransaction,
     abandon_sessions,
     running_transaction,
 )
-from trypact._greenlets import await_only
 from trypact.errors import ParticipantError
 
 type _Coroutine = "CoroutineType[object, object, object]"

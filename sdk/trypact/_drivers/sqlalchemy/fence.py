@@ -5,13 +5,13 @@ from contextlib import AbstractContextManager
 
 from sqlalchemy import Connection, MetaData, Table
 
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact._database.guard import SqlTransaction
 from trypact._database.time_limits import TimeLimits
 from trypact._drivers.sqlalchemy.database import AsyncSource, SqlAlchemyDatabase, SyncSource
-from trypact._drivers.sqlalchemy.engine_connections import EngineConnections
-from trypact._drivers.sqlalchemy.engines import is_in_memory, require_file
+from trypact._drivers.sqlalchemy.engine_factories import is_in_memory, require_file
 from trypact._drivers.sqlalchemy.fence_pool import close_idle_connections, requires_one_connection
+from trypact._drivers.sqlalchemy.pool_checkout import EngineConnections
 from trypact.fence._sql.fence import SqlFence
 from trypact.fence._sql.table import define_table
 

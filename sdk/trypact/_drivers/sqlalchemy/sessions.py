@@ -39,6 +39,7 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import expression
 from sqlalchemy.util import ScopedRegistry
 
+from trypact._concurrency.greenlets import await_only
 from trypact._database.errors import savepoint_problem
 from trypact._database.guard import SqlTransaction
 from trypact._database.running_handler import (
@@ -52,7 +53,6 @@ from trypact._drivers.loaded_types import is_loaded_type
 from trypact._drivers.sqlalchemy.asynchronous import as_async, with_checked_awaits
 from trypact._drivers.sqlalchemy.covered_engines import CoveredEngines
 from trypact._drivers.sqlalchemy.session_events import defer_commit_events
-from trypact._greenlets import await_only
 from trypact.errors import ParticipantError
 
 type EitherSession = Session | AsyncSession

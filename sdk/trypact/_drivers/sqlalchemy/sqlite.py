@@ -12,11 +12,11 @@ from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
+from trypact._concurrency.greenlets import await_only
 from trypact._database.dialects.sqlite import SqliteFile, first_thread
 from trypact._database.running_handler import running_transaction
 from trypact._drivers.sqlalchemy.connections import send
-from trypact._greenlets import await_only
-from trypact._security.private_files import create_private
+from trypact._shared.security.private_files import create_private
 
 # Execution option of a connection that only reads and needs no write lock.
 READ_ONLY = "trypact_reads"

@@ -1,6 +1,6 @@
 """Converts instants between the coordinator's clock and the clock of this machine."""
 
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 
 
 class CoordinatorClock:

@@ -2,9 +2,9 @@
 
 import re
 
-from trypact._security.loopback import is_loopback_host
-from trypact._text_files import read_variable
-from trypact._validation import require_target
+from trypact._diagnostics.arguments import require_target
+from trypact._shared.security.loopback import is_loopback_host
+from trypact._shared.text_files import read_variable
 from trypact.errors import InvalidRequest
 
 _RANGE = re.compile(r"(.+):([0-9]{1,5})-([0-9]{1,5})")

@@ -11,9 +11,9 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc.aio import ServicerContext
 
-from trypact._protocol.metadata import CALL_KEY
-from trypact._protocol.streams import discard_first_request
-from trypact._protocol.text import shorten
+from trypact._shared.protocol.metadata import CALL_KEY
+from trypact._shared.protocol.streams import discard_first_request
+from trypact._shared.protocol.text import shorten
 
 RpcContext = ServicerContext[Message, Message]
 

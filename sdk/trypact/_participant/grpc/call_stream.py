@@ -11,7 +11,7 @@ from functools import partial
 from trypact._enums import Operation, from_wire
 from trypact._participant.calls.answers import error_answer
 from trypact._participant.calls.scheduler import CALLS_MAX
-from trypact._protocol.send_buffer import SendBuffer
+from trypact._shared.protocol.send_buffer import SendBuffer
 from trypact.v1 import participant_pb2, transaction_pb2
 
 # A finished answer waits for the other calls of its message, so that all are sent together. The

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import grpc
 
-from trypact._protocol.certificate import ServerCertificate
-from trypact._protocol.metadata import PINNED_NAME
-from trypact._text_files import read_variable
+from trypact._shared.protocol.certificate import ServerCertificate
+from trypact._shared.protocol.metadata import PINNED_NAME
+from trypact._shared.text_files import read_variable
 from trypact.errors import InvalidRequest, ParticipantError
 
 logger = logging.getLogger("trypact.participant")

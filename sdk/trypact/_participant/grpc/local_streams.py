@@ -13,9 +13,9 @@ from typing import Any
 from grpc.aio import EOF  # type: ignore[attr-defined]
 
 from trypact._client.routes import Embedded
-from trypact._loop_calls import LoopCalls
+from trypact._concurrency.loop_calls import LoopCalls
 from trypact._participant.grpc.call_stream import CallStreamHandler, HandleCall
-from trypact._protocol.channels import Stream
+from trypact._shared.protocol.channels import Stream
 from trypact.v1.participant_pb2 import CallStreamRequest
 
 

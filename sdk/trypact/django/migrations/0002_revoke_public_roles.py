@@ -4,7 +4,7 @@ from django.apps.registry import Apps
 from django.db import migrations
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
-from trypact._security.public_roles import revocation
+from trypact._shared.security.public_roles import revocation
 
 
 def revoke(apps: Apps, schema_editor: BaseDatabaseSchemaEditor) -> None:

@@ -22,7 +22,7 @@ import re
 from importlib.resources import files
 
 from trypact._database.conversion import script_of
-from trypact._security.public_roles import revocation_routine
+from trypact._shared.security.public_roles import revocation_routine
 from trypact.fence._conversion.tables import CONVERSIONS
 
 DIALECTS = ("postgresql", "mysql")

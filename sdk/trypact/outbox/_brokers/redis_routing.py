@@ -14,14 +14,14 @@ from redis import exceptions
 from redis.asyncio import Redis, RedisCluster, SSLConnection
 from redis.asyncio.cluster import ClusterNode, PipelineCommand
 
-from trypact._cancellation import preserve_cancellation
+from trypact._concurrency.cancellation import preserve_cancellation
+from trypact._diagnostics.private_names import private_attribute
 from trypact._drivers.redis.server import (
     PRIMARY_ERRORS,
     Command,
     require_cluster_support,
     turn_off_strict_checks,
 )
-from trypact._private_names import private_attribute
 
 # For a client without a `socket_timeout`.
 _REPLY_TIMEOUT_S = 5.0

@@ -11,11 +11,11 @@ from typing import Any
 from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import AuthenticationError, AuthorizationError, RedisError, ResponseError
 
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
+from trypact._diagnostics.arguments import require_number
+from trypact._diagnostics.outage_log import OutageLog
 from trypact._drivers.redis.durability import REPLICATION, Durability, Replication, replication_of
 from trypact._drivers.redis.server import Command, Replicas, block_s, is_server_error
-from trypact._outage_log import OutageLog
-from trypact._validation import require_number
 from trypact.errors import InvalidRequest
 from trypact.outbox._brokers.redis_routing import router_of
 from trypact.outbox._message import HEADERS, Message, TransactionMessage

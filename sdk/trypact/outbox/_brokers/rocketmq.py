@@ -20,10 +20,11 @@ from typing import Any, Self
 
 import grpc.aio
 
-from trypact._ids import new_xid
-from trypact._outage_log import OutageLog
-from trypact._protocol.certificate import ClientTls
-from trypact._protocol.channels import (
+from trypact._client.xids import new_xid
+from trypact._diagnostics.arguments import require_number
+from trypact._diagnostics.outage_log import OutageLog
+from trypact._shared.protocol.certificate import ClientTls
+from trypact._shared.protocol.channels import (
     AsyncChannel,
     ConnectionFailed,
     Connector,
@@ -31,9 +32,8 @@ from trypact._protocol.channels import (
     connect_timeout,
     ping_options,
 )
-from trypact._protocol.connection_faults import Fault, Peer
-from trypact._security.urls import hide_secrets
-from trypact._validation import require_number
+from trypact._shared.protocol.connection_faults import Fault, Peer
+from trypact._shared.security.urls import hide_secrets
 from trypact.errors import InvalidRequest
 from trypact.outbox._brokers import rocketmq_client as apache
 from trypact.outbox._message import HEADERS, Message, TransactionMessage, headers_of

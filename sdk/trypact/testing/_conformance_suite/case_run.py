@@ -27,11 +27,11 @@ from trypact_coordinator.ports import (
     SkipAnswer,
 )
 
-from trypact import _clock as clock
+from trypact._client.xids import new_xid
+from trypact._concurrency import clock
 from trypact._enums import Kind, Operation
-from trypact._ids import new_xid
-from trypact._protocol.refusals import decode_reason
-from trypact._protocol.signatures import SECRET_VARIABLE
+from trypact._shared.protocol.refusals import decode_reason
+from trypact._shared.protocol.signatures import SECRET_VARIABLE
 from trypact.fence._fence import bounded_slow_commit_ms
 from trypact.testing._conformance_suite.target import (
     BatchTarget,

@@ -6,7 +6,7 @@ from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Failure
 
 from trypact._enums import Kind
-from trypact._protocol.signatures import TOLERANCE_S
+from trypact._shared.protocol.signatures import TOLERANCE_S
 from trypact.testing._conformance_suite.case_run import CANCEL_MUST, CaseRun, Failed
 from trypact.testing._conformance_suite.cases import CANCEL, TRY, Case
 from trypact.testing._conformance_suite.http_target import HttpTarget, Signing

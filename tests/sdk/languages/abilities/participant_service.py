@@ -17,7 +17,7 @@ from typing import Any
 import sqlalchemy as sa
 import trypact
 from trypact import Call
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.fence import SqlAlchemyFence
 from werkzeug import Request, Response
 from werkzeug.middleware.dispatcher import DispatcherMiddleware

@@ -6,7 +6,7 @@ import json
 import pytest
 import trypact
 from trypact import message, saga, tcc
-from trypact._protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, SHARED_RESULTS_MAX
+from trypact._shared.protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, SHARED_RESULTS_MAX
 
 from tests.sdk.languages.abilities.participant_scenarios import (
     BOOKING,

@@ -17,9 +17,9 @@ import httpx
 import pytest
 import trypact
 from trypact import message, notice, saga, tcc
-from trypact._clock import now_us
-from trypact._protocol.limits import RESULT_BYTES_MAX
-from trypact._protocol.signatures import key_of, signed_headers
+from trypact._concurrency.clock import now_us
+from trypact._shared.protocol.limits import RESULT_BYTES_MAX
+from trypact._shared.protocol.signatures import key_of, signed_headers
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Kind, Operation
 from trypact_coordinator.ports import (

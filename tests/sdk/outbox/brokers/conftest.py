@@ -14,7 +14,7 @@ import pytest
 from confluent_kafka import Producer
 from nats.js.api import DiscardPolicy, StreamConfig
 from sqlalchemy import Connection
-from trypact._ids import new_xid
+from trypact import new_xid
 from trypact.fence import sqlite_engine
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import (

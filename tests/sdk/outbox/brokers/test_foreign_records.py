@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 from sqlalchemy import select, text
-from trypact._protocol.limits import PAYLOAD_BYTES_MAX
+from trypact._shared.protocol.limits import PAYLOAD_BYTES_MAX
 from trypact.fence import sqlite_engine
 from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.inbox._cli import inbox as inbox_command

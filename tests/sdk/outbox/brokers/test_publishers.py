@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import trypact
-from trypact._clock import now_us
+from trypact._concurrency.clock import now_us
 from trypact.fence import sqlite_engine
 from trypact.outbox import (
     Delivered,

@@ -4,8 +4,8 @@ import json
 import secrets
 from typing import Any
 
-from trypact._clock import now_us
-from trypact._protocol.signatures import key_of, signed_headers
+from trypact._concurrency.clock import now_us
+from trypact._shared.protocol.signatures import key_of, signed_headers
 
 SECRET, NEXT_SECRET = "whsec_Zmlyc3Q=", "whsec_c2Vjb25k"
 JSON = {"content-type": "application/json"}

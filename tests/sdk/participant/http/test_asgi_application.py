@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import trypact
-from trypact._protocol.limits import CALL_BODY_MS_MAX
+from trypact._shared.protocol.limits import CALL_BODY_MS_MAX
 from trypact.errors import InvalidRequest
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 

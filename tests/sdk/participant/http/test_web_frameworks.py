@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from trypact._clock import now_us
-from trypact._protocol.limits import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
+from trypact._concurrency.clock import now_us
+from trypact._shared.protocol.limits import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Failure, FenceStatus

@@ -15,7 +15,7 @@ import structlog
 import trypact
 from msgspec.structs import replace
 from trypact._participant.grpc.server import ParticipantServicer
-from trypact._protocol.certificate import ServerCertificate
+from trypact._shared.protocol.certificate import ServerCertificate
 from trypact.fence import sqlite_engine
 from trypact.v1 import admin_pb2
 from trypact_coordinator.bootstrap import RunningServer, running

@@ -23,7 +23,7 @@ from trypact._database.errors import driver_message, is_read_only
 from trypact._database.time_limits import TimeLimits
 from trypact._drivers.dbapi import driver_named
 from trypact._drivers.sqlalchemy.connections import leads_to_vitess, send
-from trypact._drivers.sqlalchemy.engine_drivers import engine_driver
+from trypact._drivers.sqlalchemy.driver_differences import engine_driver
 from trypact._drivers.sqlalchemy.fence_pool import connect_in_fence_pool
 from trypact._drivers.sqlalchemy.sqlite import file_of
 from trypact.errors import FenceUnavailable, TrypactError

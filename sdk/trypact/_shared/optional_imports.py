@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import Any
 
-from trypact._command_line.extras import install_hint
+from trypact._shared.command_line.extras import install_hint
 
 # A library -> the extra that installs it.
 _EXTRAS = {

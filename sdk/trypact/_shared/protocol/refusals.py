@@ -7,7 +7,7 @@ coordinator. A code cannot contain the separator, so no text can change the code
 
 import re
 
-from trypact._protocol.limits import REFUSAL_CODE_CHARACTERS_MAX
+from trypact._shared.protocol.limits import REFUSAL_CODE_CHARACTERS_MAX
 
 _CODE = re.compile(rf"[A-Za-z0-9_.-]{{1,{REFUSAL_CODE_CHARACTERS_MAX}}}")
 _SEPARATOR = ": "

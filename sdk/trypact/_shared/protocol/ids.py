@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Container
 
-from trypact._protocol.limits import BRANCH_ID_BYTES_MAX
+from trypact._shared.protocol.limits import BRANCH_ID_BYTES_MAX
 
 # The xid and the branch id that the Inspect of `trypact participant ping` looks up.
 PING_BRANCH = ("ping", "ping")

@@ -19,7 +19,7 @@ from typing import Any
 
 import grpc
 
-from trypact._text_files import pem_file, pem_path, read_pem, read_variable
+from trypact._shared.text_files import pem_file, pem_path, read_pem, read_variable
 
 # X509_V_FLAG_NO_CHECK_TIME of OpenSSL, for which `ssl` has no name.
 _NO_CHECK_TIME = 0x200000

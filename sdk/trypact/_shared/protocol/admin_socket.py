@@ -7,7 +7,7 @@ import stat
 import tempfile
 from pathlib import Path
 
-from trypact._text_files import read_variable
+from trypact._shared.text_files import read_variable
 
 _LOOPBACK = ("127.0.0.1", "localhost", "[::1]")
 OFF = "off"

@@ -9,7 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from trypact._text_files import read_secret_text, read_variable
+from trypact._shared.text_files import read_secret_text, read_variable
 
 # Authenticates the coordinator in its calls to a participant; see RegisterResponse.call_key.
 CALL_KEY = "trypact-call-key"

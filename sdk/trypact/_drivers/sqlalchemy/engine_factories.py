@@ -10,10 +10,10 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.exc import InvalidatePoolError
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from trypact._drivers.sqlalchemy.engine_drivers import engine_driver
+from trypact._drivers.sqlalchemy.driver_differences import engine_driver
 from trypact._drivers.sqlalchemy.sqlite import set_up_engine
-from trypact._optional_imports import requires_extra
-from trypact._security.urls import url_problem
+from trypact._shared.optional_imports import requires_extra
+from trypact._shared.security.urls import url_problem
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine

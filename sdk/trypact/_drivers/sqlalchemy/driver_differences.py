@@ -13,11 +13,11 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from trypact._concurrency.greenlets import await_only, greenlet_spawn
+from trypact._diagnostics.private_names import private_attribute
 from trypact._drivers.psycopg.poolers import adapt_to_pooler
-from trypact._greenlets import await_only, greenlet_spawn
-from trypact._private_names import private_attribute
-from trypact._protocol.certificate import without_strict_checks
-from trypact._protocol.ids import uuid7
+from trypact._shared.protocol.certificate import without_strict_checks
+from trypact._shared.protocol.ids import uuid7
 
 # Opens a connection with the arguments of the driver's `connect`.
 _Connect = Callable[..., DBAPIConnection]

@@ -2,7 +2,7 @@
 
 import re
 
-from trypact._protocol.limits import (
+from trypact._shared.protocol.limits import (
     CALL_REQUESTS_MAX,
     RATE_LIMIT_NAME_BYTES_MAX,
     RATE_PER_SECOND_MAX,

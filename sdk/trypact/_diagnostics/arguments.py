@@ -1,7 +1,7 @@
 """Checks of the arguments of public functions. Errors name the argument and its unit."""
 
-from trypact._protocol.limits import PAYLOAD_BYTES_MAX
-from trypact._security.urls import has_secret, hide_secrets, url_problem
+from trypact._shared.protocol.limits import PAYLOAD_BYTES_MAX
+from trypact._shared.security.urls import has_secret, hide_secrets, url_problem
 from trypact.errors import InvalidRequest, LimitExceeded, PayloadError
 from trypact.payload import encode
 

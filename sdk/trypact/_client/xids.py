@@ -1,7 +1,7 @@
 """Transaction ids."""
 
-from trypact._protocol.ids import uuid7
 from trypact._replays import forbid_replay
+from trypact._shared.protocol.ids import uuid7
 
 
 def new_xid() -> str:

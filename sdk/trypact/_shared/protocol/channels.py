@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, Protocol, Self
 import grpc
 import grpc.aio
 
-from trypact._protocol.certificate import ClientTls, coordinator_name, tls_of_environment
-from trypact._protocol.connection_faults import (
+from trypact._shared.protocol.certificate import ClientTls, coordinator_name, tls_of_environment
+from trypact._shared.protocol.connection_faults import (
     COORDINATOR,
     NO_RESPONSE,
     Fault,
@@ -28,7 +28,7 @@ from trypact._protocol.connection_faults import (
     fault_of,
     is_unsent,
 )
-from trypact._protocol.metadata import (
+from trypact._shared.protocol.metadata import (
     ANY_INSTALLATION,
     INSTALLATION,
     ONLY_INSTALLATION,
@@ -37,7 +37,7 @@ from trypact._protocol.metadata import (
     Metadata,
     reason_of,
 )
-from trypact._protocol.revision import REVISION
+from trypact._shared.protocol.revision import REVISION
 
 Options = Sequence[tuple[str, Any]]
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import lru_cache
 from traceback import format_exception_only
 
-from trypact._protocol.masking import Secrets, parse_keys
+from trypact._shared.protocol.masking import Secrets, parse_keys
 
 # The attribute of an exception that has the secrets of the handler that raised it.
 _SECRETS = "_trypact_secrets"

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from itertools import count, takewhile
 
-from trypact._protocol.limits import XID_BYTES_MAX
+from trypact._shared.protocol.limits import XID_BYTES_MAX
 
 _NUMBERED = re.compile(r"(.+)~([2-9]|[1-9]\d{1,6})")
 

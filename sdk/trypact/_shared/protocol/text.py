@@ -2,7 +2,7 @@
 
 import re
 
-from trypact._protocol.limits import DATABASE_BYTES_MAX, REASON_BYTES_MAX
+from trypact._shared.protocol.limits import DATABASE_BYTES_MAX, REASON_BYTES_MAX
 
 DATABASE_NAMES = f"1 to {DATABASE_BYTES_MAX} ASCII letters, digits, '_', '.' and '-'"
 is_database_name = re.compile(rf"[A-Za-z0-9_.-]{{1,{DATABASE_BYTES_MAX}}}").fullmatch

@@ -8,7 +8,7 @@ import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 
-from trypact._protocol.refusals import decode_reason
+from trypact._shared.protocol.refusals import decode_reason
 
 MASK = "***"
 DEFAULT_KEYS = "password,token,secret,card,iban,cvv"

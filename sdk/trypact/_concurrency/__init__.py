@@ -1,0 +1,1 @@
+"""Helpers for threads, event loops and greenlets, and the clock."""

@@ -1,0 +1,1 @@
+"""Reports problems to the user: invalid arguments, failed handlers, outages, changed libraries."""
