@@ -2,7 +2,7 @@
 
 import sys
 
-from trypact._shared.command_line.extras import install_hint
+from trypact._shared.optional_imports import install_hint
 
 from trypact_coordinator.cli.errors import FAILED, INTERRUPTED
 

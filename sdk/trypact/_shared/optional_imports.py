@@ -1,12 +1,10 @@
-"""Lazy imports of exported names, some of which need optional libraries."""
+"""Lazy imports of exported names, and the error for an optional library that is missing."""
 
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import Any
-
-from trypact._shared.command_line.extras import install_hint
 
 # A library -> the extra that installs it.
 _EXTRAS = {
@@ -77,3 +75,8 @@ def requires_extra(what: str, extra: str = "") -> Iterator[None]:
             raise
         message = f"{what} needs {library}; {install_hint(extra)}"
         raise ModuleNotFoundError(message, name=missing.name) from missing
+
+
+def install_hint(extra: str) -> str:
+    """Return how to install an extra. It names a path, because trypact is not on PyPI."""
+    return f'in a clone of trypact, run: pip install ".[{extra}]"'

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from trypact._shared.command_line.extras import install_hint
+from trypact._shared.optional_imports import install_hint
 from trypact.errors import TrypactError
 
 
