@@ -3,7 +3,6 @@
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
 from functools import partial
 
 import click
@@ -11,10 +10,9 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
-from trypact._shared.optional_imports import requires_extra
-from trypact.errors import TrypactError
 
 from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.dev_relays import RelayError, RelaysOfTests
 from trypact_coordinator.runtime.coordinator import Coordinator
 
 _ADVANCE_MS_MAX = 3 * 366 * 24 * 3_600_000
@@ -36,9 +34,7 @@ class TestingRoutes:
         self._address = ""
         # Concurrent advances would each take the same step, and so pass a timer.
         self._turn = asyncio.Lock()
-        # By the URL of each relay's database.
-        self._flushes: dict[str, Callable[[], Awaitable[bool]]] = {}
-        self._relays = AsyncExitStack()
+        self._relays = RelaysOfTests()
 
     def open(self, coordinator: Coordinator, address: str) -> None:
         """Serve a coordinator, whose gRPC server has this address."""
@@ -46,7 +42,7 @@ class TestingRoutes:
 
     async def close(self) -> None:
         """Stop the relays."""
-        await self._relays.aclose()
+        await self._relays.close()
 
     async def _guarded(
         self, handle: Callable[[Request, Coordinator], Awaitable[Response]], request: Request
@@ -58,8 +54,7 @@ class TestingRoutes:
         try:
             async with self._turn:
                 return await handle(request, self._coordinator)
-        except TrypactError as error:
-            # Of a relay.
+        except RelayError as error:
             return PlainTextResponse(f"{error}\n", 409)
 
     async def _advance(self, request: Request, coordinator: Coordinator) -> Response:
@@ -67,25 +62,15 @@ class TestingRoutes:
         if not re.fullmatch("[0-9]{1,12}", ms) or int(ms) > _ADVANCE_MS_MAX:
             why = f"ms must be a number of milliseconds from 0 to 3 years, got {ms!r:.40}\n"
             return PlainTextResponse(why, 400)
-        await coordinator.aging.advance(int(ms) * MILLISECOND, self._flush)
+        await coordinator.aging.advance(int(ms) * MILLISECOND, self._relays.flush)
         return Response(status_code=204)
-
-    async def _flush(self) -> bool:
-        results = [await flush() for flush in self._flushes.values()]
-        return any(results)
 
     async def _relay(self, request: Request, _: Coordinator) -> Response:
         try:
             url = msgspec.json.decode(await request.body(), type=_RelayRequest).database
-            with requires_extra("a relay", "mysql,psycopg"):
-                from trypact.outbox._message_cli import engine_of
-                from trypact.outbox._test_relay import ExclusiveRelay
-            engine = engine_of(url, "database")
+            await self._relays.add(url, self._address)
         except msgspec.DecodeError as error:
             return PlainTextResponse(f'the body must be {{"database": URL}}: {error}\n', 400)
         except (click.UsageError, ModuleNotFoundError) as error:
             return PlainTextResponse(f"{error}\n", 400)
-        if url not in self._flushes:
-            relay = await self._relays.enter_async_context(ExclusiveRelay(engine, self._address))
-            self._flushes[url] = relay.flush
         return Response(status_code=204)
