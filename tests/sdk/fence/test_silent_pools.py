@@ -30,7 +30,7 @@ from trypact._call import IncomingCall, Ok
 from trypact._database import deadline, time_limits
 from trypact._drivers.sqlalchemy import engine_factories
 from trypact._drivers.sqlalchemy.fence_pool import connect_in_fence_pool
-from trypact._drivers.sqlalchemy.pool_checkout import EngineConnections
+from trypact._drivers.sqlalchemy.pool_checkout import PoolCheckout
 from trypact._enums import Kind, Operation
 from trypact._participant.grpc.server import SERVICE
 from trypact.errors import FenceUnavailable
@@ -115,7 +115,7 @@ def run_try(fence: Any, handler: Callable[[], object] = bool) -> None:
 def filled(engine: Engine) -> Iterator[None]:
     """Fill the pools of the application and of the fence."""
     # A later listener would make the fence replace its connections.
-    EngineConnections(engine)
+    PoolCheckout(engine)
     with ExitStack() as stack:
         for _ in range(POOL_SIZE):
             stack.enter_context(engine.connect())

@@ -14,8 +14,8 @@ from trypact._drivers.sqlalchemy.connections import send
 _TRANSACTION_IN_PROGRESS = 1568
 
 
-class EngineBackend:
-    """The part of a `Backend` that needs a connection of SQLAlchemy."""
+class BeginSteps:
+    """The steps that begin a transaction. Unlike a `Backend`, they need SQLAlchemy."""
 
     def set_read_committed(self, connection: Connection) -> None:
         """Give this isolation level to the next transaction, in which no handler may run.
@@ -35,7 +35,7 @@ class EngineBackend:
         return None
 
 
-class _PostgreSql(EngineBackend):
+class _PostgreSql(BeginSteps):
     def set_read_committed(self, connection: Connection) -> None:
         # A listener of the pool may have begun a transaction. It keeps its level, because ending it
         # would undo settings such as SET LOCAL ROLE.
@@ -48,7 +48,7 @@ class _PostgreSql(EngineBackend):
         return autocommit and not is_in_transaction(pooled.driver_connection)
 
 
-class _MySql(EngineBackend):
+class _MySql(BeginSteps):
     def set_read_committed(self, connection: Connection) -> None:
         try:
             send(connection, SET_READ_COMMITTED)
@@ -66,7 +66,7 @@ class _MySql(EngineBackend):
         return not has_begun and bool(getattr(driver, "get_autocommit", bool)())
 
 
-class _Sqlite(EngineBackend):
+class _Sqlite(BeginSteps):
     def begin_writing(self, connection: Connection) -> Callable[[], None]:
         turn = ExitStack()
         turn.enter_context(sqlite.begin_writing(connection))
@@ -76,6 +76,6 @@ class _Sqlite(EngineBackend):
 _BACKENDS = {"postgresql": _PostgreSql(), "mysql": _MySql(), "sqlite": _Sqlite()}
 
 
-def engine_backend(backend: Backend) -> EngineBackend:
+def begin_steps(backend: Backend) -> BeginSteps:
     """Return the steps for a kind of database."""
     return _BACKENDS[backend.dialect]

@@ -11,7 +11,7 @@ from trypact._database.time_limits import TimeLimits
 from trypact._drivers.sqlalchemy.database import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._drivers.sqlalchemy.engine_factories import is_in_memory, require_file
 from trypact._drivers.sqlalchemy.fence_pool import close_idle_connections, requires_one_connection
-from trypact._drivers.sqlalchemy.pool_checkout import EngineConnections
+from trypact._drivers.sqlalchemy.pool_checkout import PoolCheckout
 from trypact.fence._sql.fence import SqlFence
 from trypact.fence._sql.table import define_table
 
@@ -66,7 +66,7 @@ class _FenceDatabase(SqlAlchemyDatabase):
         super().__init__(source)
         # In memory, a second pool would create the fence's table in a second database.
         if not is_in_memory(self.engine.url) and not requires_one_connection(self.engine):
-            self._connect = EngineConnections(self.engine, uses_fence_pool=True).connect
+            self._connect = PoolCheckout(self.engine, uses_fence_pool=True).connect
 
     def begin(  # type: ignore[override]
         self, limits: TimeLimits, **options: bool

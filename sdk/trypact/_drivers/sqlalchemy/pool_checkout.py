@@ -41,8 +41,8 @@ _own_checkout: ContextVar[tuple[Dialect | None, Watch | None]] = ContextVar(
 _WATCH = "trypact.watch"
 
 
-class EngineConnections:
-    """The connections of an engine. With an async driver, `connect` needs a greenlet.
+class PoolCheckout:
+    """Takes connections from an engine. With an async driver, `connect` needs a greenlet.
 
     Args:
         engine: the user's engine.
