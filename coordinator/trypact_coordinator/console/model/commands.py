@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
-from trypact._shared.command_line.shell import command_line
+from trypact._shared.shell import command_line
 from trypact.v1 import admin_pb2, transaction_pb2
 
 

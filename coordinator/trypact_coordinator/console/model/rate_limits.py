@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from urllib.parse import urlencode
 
-from trypact._shared.command_line.shell import command_line
+from trypact._shared.shell import command_line
 from trypact.v1 import admin_pb2, registry_pb2
 
 PAUSE_KEEPS_STOCK = (

@@ -1,6 +1,6 @@
 """Describes how an operator decides in place of a pivot that keeps failing."""
 
-from trypact._shared.command_line.shell import command_line
+from trypact._shared.shell import command_line
 from trypact.v1 import admin_pb2
 from trypact.v1.admin_pb2 import Recommendation
 
