@@ -1,4 +1,4 @@
-"""The rule that selects which combinations of servers and drivers run for each commit.
+"""The rule that selects which cases of a parametrised test run for each commit.
 
 Many tests are repeated for each server and driver, and all these cases would take hours. So:
 
@@ -6,10 +6,11 @@ Many tests are repeated for each server and driver, and all these cases would ta
   count as one database.
 * A test that is too slow for `make test` even on SQLite runs either there or on an SQL server.
 * Tests with the marker `shares_processes` run on PostgreSQL, so that their processes start once.
+* A test with the marker `one_case` runs one case on each database, whatever its other parameters.
 
-A hash of the case's id selects the server and the driver. They therefore differ between tests, but
-each run selects the same cases, and a commit fails only for its own change. The other cases form
-the tier `combinations`, which `make soak` runs.
+A hash of the cases' ids selects among them. The server, the driver or the language therefore differ
+between tests, but each run selects the same cases, and a commit fails only for its own change. The
+other cases form the tier `combinations`, which `make soak` runs.
 """
 
 import hashlib
@@ -57,6 +58,7 @@ class Case:
     is_slow: bool
     """Whether the case is too slow for `make test`, apart from the servers that it needs."""
     shares_processes: bool = False
+    needs_one_case: bool = False
 
 
 def not_selected(cases: Iterable[Case]) -> set[str]:
@@ -66,20 +68,22 @@ def not_selected(cases: Iterable[Case]) -> set[str]:
     for case in cases:
         ids.add(case.id)
         if LARGE_CLUSTERS.isdisjoint(case.values):
-            repetitions[_id_without_drivers(case)].append(case)
+            repetitions[_id_of_repetitions(case)].append(case)
     return ids - {max(group, key=_rank).id for group in repetitions.values()}
 
 
-def _id_without_drivers(case: Case) -> str:
+def _id_of_repetitions(case: Case) -> str:
     """Replace each driver in the id by its database, so that repetitions get the same id."""
     test, _, parameters = case.id.partition("[")
+    databases = set()
     for value in sorted(case.values, key=len, reverse=True):
         if database := _DATABASE_OF_DRIVER.get(value):
             if case.is_slow and database == "sqlite":
                 database = "sql"
+            databases.add(database)
             # Capitals keep a shorter driver from matching the replacement.
             parameters = parameters.replace(value, database.upper())
-    return f"{test}[{parameters}"
+    return f"{test}{sorted(databases)}" if case.needs_one_case else f"{test}[{parameters}"
 
 
 def _rank(case: Case) -> tuple[bool, bytes]:

@@ -1,8 +1,8 @@
 """A pytest plugin that assigns each test to one tier, from what the test needs.
 
 * `soak` (`make soak`): the test has this marker, because it takes too long for each commit.
-* `combinations` (`make soak`): the case repeats a test with another server or driver, and the rule
-  of combinations.py has not selected it.
+* `combinations` (`make soak`): the case repeats a test with another server, driver or parameter,
+  and the rule of combinations.py has not selected it.
 * `lint` (`make lint`): the test has the marker `reads_repository`, and needs no program.
 * `quick` (`make test`): the test needs no program of `PROGRAMS`. It has none of the markers `SLOW`,
   unless it is also marked `smoke`. This is the default, so a new test runs without further steps.
@@ -43,11 +43,12 @@ MARKERS = {
     "lint": "tier of `make lint`; assigned by tests/tiers.py",
     "quick": "tier of `make test`; assigned by tests/tiers.py",
     "extended": "tier that `make test-all` adds; assigned by tests/tiers.py",
-    "combinations": "tier of `make soak` with further servers and drivers; see combinations.py",
+    "combinations": "tier of `make soak` with the further cases of a test; see combinations.py",
     "soak": "tier of `make soak`: takes too long to run for each commit",
     "reads_repository": "checks files of the repository, as a linter does",
     "processes": "starts Python processes",
     "shares_processes": "uses processes that start once for each database; see combinations.py",
+    "one_case": "runs only one case on each database for each commit; see combinations.py",
     "smoke": "runs in `make test` although it starts processes",
     "long": "takes too long for `make test`, or imports a package that it does not install",
     "real_time": "depends on real time, so a very busy machine can make it fail",
@@ -131,6 +132,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
             _selecting_values(item),
             is_slow=bool(markers[item] & SLOW),
             shares_processes="shares_processes" in markers[item],
+            needs_one_case="one_case" in markers[item],
         )
         for item in items
         if "soak" not in markers[item]

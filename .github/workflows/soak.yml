@@ -25,6 +25,7 @@ jobs:
           - fence-tests
           - embedded-tests
           - language-tests
+          - java-tests
           - ability-tests
           - shop-tests
           - storefront-tests

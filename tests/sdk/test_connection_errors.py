@@ -109,6 +109,7 @@ async def console_error(address: str) -> str:
     return str(raised.value)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "mistake",
     [
@@ -140,6 +141,7 @@ async def test_callers_of_the_coordinator_name_the_remedy(
         assert mistake.remedy.lower() in (await error_of(address)).lower()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "mistake",
     [

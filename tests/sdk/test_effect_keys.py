@@ -101,6 +101,7 @@ class PendingShop(Shop):
         self.keys.append(call.try_result())
 
 
+@pytest.mark.soak
 async def test_cancel_of_a_pending_payment_waits_for_its_lost_intent(tmp_path: Path) -> None:
     """An empty Cancel would neither close the page nor refund it."""
     shop, pay = PendingShop(tmp_path), trypact.saga(PAY, 100)

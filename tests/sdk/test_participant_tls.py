@@ -247,6 +247,7 @@ async def test_running_instance_keeps_its_name_when_another_one_requests_it(site
     assert second.instance != "one"
 
 
+@pytest.mark.soak
 async def test_other_and_later_coordinators_read_the_certificate_from_the_journal(
     site: Site, postgres_url: str
 ) -> None:

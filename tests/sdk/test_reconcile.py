@@ -221,6 +221,7 @@ async def test_replay_stops_at_another_result_and_commits_nothing(site: Site) ->
     assert (accepted.code, site.bank.account) == (0, (980, 0))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("method", "error"),
     [
@@ -248,6 +249,7 @@ async def test_repair_repeats_requests_after_transient_errors(
     assert (applied.code, site.bank.account, list(fails)) == (0, (980, 0), [])
 
 
+@pytest.mark.soak
 async def test_concurrent_repairs_both_succeed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     async def has_repeated_a_replay() -> bool:
         return await site.audited_replays() > 2
@@ -269,6 +271,7 @@ async def test_concurrent_repairs_both_succeed(site: Site, monkeypatch: pytest.M
     assert ([each.code for each in await repairs], site.bank.account) == ([0, 0], (980, 0))
 
 
+@pytest.mark.soak
 async def test_repair_rejects_an_action_that_no_compared_participant_serves(site: Site) -> None:
     apply = await lose_transfers(site, 1)
 
@@ -279,6 +282,7 @@ async def test_repair_rejects_an_action_that_no_compared_participant_serves(site
         assert (rejected.code, site.bank.account) == (4, (1000, 0))
 
 
+@pytest.mark.soak
 async def test_age_max_leaves_out_an_older_transaction_with_a_recent_call(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -370,6 +374,7 @@ async def test_instance_with_another_database_runs_nothing_and_costs_no_attempt(
     stray.engine.dispose()
 
 
+@pytest.mark.soak
 async def test_reconcile_exits_6_when_since_reaches_beyond_the_retention(site: Site) -> None:
     within = await site.cli("trypact reconcile --since 7d")
     beyond = await site.cli("trypact reconcile --since 8d --apply --reason restored")
@@ -410,6 +415,7 @@ async def test_replay_keeps_the_order_across_participants(site: Site) -> None:
     assert newest_first == [f"lost-{n}" for n in (2, 1, 0) for _ in range(4)]
 
 
+@pytest.mark.soak
 async def test_replay_inspects_by_the_page(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     apply, queries, inspect = await lose_transfers(site, 30), [], site.bank.fence.inspect
     monkeypatch.setattr(site.bank.fence, "inspect", lambda q: queries.append(q) or inspect(q))
@@ -420,6 +426,7 @@ async def test_replay_inspects_by_the_page(site: Site, monkeypatch: pytest.Monke
     assert len(queries) < 20
 
 
+@pytest.mark.soak
 async def test_reconcile_shows_progress_bars_in_a_terminal(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -434,6 +441,7 @@ async def test_reconcile_shows_progress_bars_in_a_terminal(
     assert re.search(r"fence of other .*100%", shown)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("overtaken", ["confirm", "cancel"])
 async def test_replay_finishes_when_a_debit_has_overtaken_its_money(
     site: Site, monkeypatch: pytest.MonkeyPatch, overtaken: str
@@ -536,6 +544,7 @@ async def test_reconcile_replays_no_row_that_cleanup_has_deleted(site: Site) -> 
     assert (applied.code, site.bank.account) == (6, (990, 0))
 
 
+@pytest.mark.soak
 async def test_reconcile_compares_the_whole_period_if_the_operators_clock_is_ahead(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -551,6 +560,7 @@ async def test_reconcile_compares_the_whole_period_if_the_operators_clock_is_ahe
     assert (found.code, [row["xid"] for row in json.loads(found.out)]) == (6, ["lost"])
 
 
+@pytest.mark.soak
 async def test_reconcile_repairs_a_participant_beside_a_hostile_one(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -576,6 +586,7 @@ async def test_reconcile_repairs_a_participant_beside_a_hostile_one(
     assert (applied.code, site.bank.account) == (6, (990, 0))
 
 
+@pytest.mark.soak
 async def test_reconcile_stops_reading_a_fence_with_endless_differences(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -744,6 +755,7 @@ async def test_coordinator_recovers_from_a_restore_that_was_not_marked(site: Sit
     assert site.bank.account == (970, 0)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("database", ["sqlite", "postgres", "mariadb", "mysql"])
 async def test_fences_reveal_a_restore_that_was_not_marked_after_all_processes_have_restarted(
     tmp_path: Path, processes: None, database: str, request: pytest.FixtureRequest

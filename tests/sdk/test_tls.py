@@ -121,6 +121,7 @@ async def test_missing_authority_for_other_coordinators_is_reported(
         assert warning in capsys.readouterr().out
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_console_reaches_a_coordinator_that_listens_on_all_addresses(folder: Path) -> None:
     port = free_port()
@@ -250,6 +251,7 @@ def test_private_keys_are_readable_by_their_owner_only(folder: Path) -> None:
         assert os.stat(folder / f"{name}.key").st_mode & 0o777 == 0o600
 
 
+@pytest.mark.soak
 async def test_coordinators_forward_requests_with_tls(folder: Path, postgres_url: str) -> None:
     async with (
         coordinator(folder, journal=postgres_url) as first,

@@ -25,6 +25,7 @@ def test_cancellation_gives_everything_back(cluster: ShopCluster) -> None:
     assert payer.holds_nothing()
 
 
+@pytest.mark.soak
 def test_cancellation_gives_coins_back(cluster: ShopCluster) -> None:
     buyer = Buyer(cluster)
     deposit = balance_pb2.DepositRequest(user_id=buyer.user_id, coins=300)
@@ -62,6 +63,7 @@ def test_unpaid_order_is_cancelled_by_its_timer(cluster: ShopCluster) -> None:
     assert payer.local_stock() == (0, 0, 0)
 
 
+@pytest.mark.soak
 def test_cancellation_error_names_the_field(cluster: ShopCluster) -> None:
     request = order_pb2.CancelOrderRequest(order_id=1, reason="")
     with pytest.raises(grpc.RpcError) as raised:

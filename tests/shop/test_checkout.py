@@ -54,6 +54,7 @@ def test_cart_order_costs_the_previewed_amount_and_leaves_the_cart(buyer: Buyer)
     wait_for("the items leave the cart", lambda: not cart(buyer), TIMEOUT)
 
 
+@pytest.mark.soak
 def test_order_number_comes_from_the_counter_in_the_redis_server_of_the_carts(
     cluster: ShopCluster, buyer: Buyer
 ) -> None:
@@ -68,6 +69,7 @@ def test_order_number_comes_from_the_counter_in_the_redis_server_of_the_carts(
     assert number <= int(last) <= int(end)
 
 
+@pytest.mark.soak
 def test_cart_keeps_items_that_are_not_selected(buyer: Buyer) -> None:
     set_item(buyer, 2, selected=False)
 
@@ -94,6 +96,7 @@ def test_concurrent_submissions_of_one_preview_create_one_order(buyer: Buyer) ->
     assert submit(buyer, token).order_id == orders[0].order_id
 
 
+@pytest.mark.soak
 def test_used_token_returns_its_order_after_a_newer_preview(buyer: Buyer) -> None:
     set_item(buyer, 1)
     token = preview(buyer).token
@@ -108,6 +111,7 @@ def test_used_token_returns_its_order_after_a_newer_preview(buyer: Buyer) -> Non
     assert status_of(submit, Buyer(buyer.cluster), token)[0] is grpc.StatusCode.FAILED_PRECONDITION
 
 
+@pytest.mark.soak
 def test_token_stays_usable_when_the_input_was_invalid(buyer: Buyer) -> None:
     set_item(buyer, 1)
     token = preview(buyer).token
@@ -128,6 +132,7 @@ def test_token_expires_after_30_minutes(cluster: ShopCluster, buyer: Buyer) -> N
     assert buyer.holds_nothing()
 
 
+@pytest.mark.soak
 def test_parcel_is_rejected_until_the_buyer_has_an_address(cluster: ShopCluster) -> None:
     buyer = Buyer(cluster)
     set_item(buyer, 1)
@@ -153,6 +158,7 @@ def test_submission_with_a_replaced_or_foreign_token_is_rejected(buyer: Buyer) -
     assert buyer.holds_nothing()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(("quantity", "selected"), [(0, True), (1, True), (2, False)])
 def test_submission_after_a_change_of_the_cart_is_rejected(
     buyer: Buyer, quantity: int, selected: bool
@@ -168,6 +174,7 @@ def test_submission_after_a_change_of_the_cart_is_rejected(
     assert buyer.holds_nothing()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("balance_cents", "change"), [(100, "2.00 to 2.50"), (None, "0.00 to 0.50")]
 )
@@ -190,6 +197,7 @@ def test_submission_after_a_price_change_is_rejected(
     assert buyer.holds_nothing()
 
 
+@pytest.mark.soak
 def test_cart_rejects_an_unknown_sku(cluster: ShopCluster, buyer: Buyer) -> None:
     item = checkout_pb2.CartItem(sku_id=999_999, quantity=1)
     setting = checkout_pb2.SetCartItemRequest(buyer_user_id=buyer.user_id, item=item)
@@ -201,6 +209,7 @@ def test_cart_rejects_an_unknown_sku(cluster: ShopCluster, buyer: Buyer) -> None
     assert cart(buyer) == []
 
 
+@pytest.mark.soak
 def test_order_of_an_unknown_buyer_is_rejected_until_the_buyer_registers(buyer: Buyer) -> None:
     new = seed.Buyer(buyer.user_id - 4_000, 0, ())
     request = buyer.request(buyer_user_id=new.user_id, coupon_ids=[], money_paid_cents=0)

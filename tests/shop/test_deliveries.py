@@ -10,7 +10,11 @@ from trypact_shop.v1 import inventory_pb2
 from tests.shop.storefront_user import StorefrontUser
 from tests.support.shop.buyer import TIMEOUT
 
-pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.processes,
+    pytest.mark.parametrize("cluster", ["sqlite"], indirect=True),
+]
 
 
 @pytest.fixture
@@ -61,7 +65,6 @@ def test_seller_redeems_a_voucher_once(buyer: StorefrontUser, seller: Storefront
     assert "Cancel and refund" not in buyer.page
 
 
-@pytest.mark.soak
 def test_buyer_cancels_a_voucher_before_its_redemption(
     buyer: StorefrontUser, seller: StorefrontUser
 ) -> None:
@@ -75,7 +78,6 @@ def test_buyer_cancels_a_voucher_before_its_redemption(
     assert " is refunded." in seller.problem()
 
 
-@pytest.mark.soak
 def test_download_shows_its_code_at_once(buyer: StorefrontUser) -> None:
     order(buyer, seed.DOWNLOAD.type)
 
@@ -84,7 +86,6 @@ def test_download_shows_its_code_at_once(buyer: StorefrontUser) -> None:
     assert "Cancel and refund" not in buyer.page
 
 
-@pytest.mark.soak
 def test_seller_accepts_a_booking_and_checks_its_buyer_in(
     buyer: StorefrontUser, seller: StorefrontUser
 ) -> None:

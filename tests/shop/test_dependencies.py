@@ -24,6 +24,7 @@ for name in ("sandbox", "storefront", "demo"):
 """
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 def test_shop_needs_only_the_libraries_of_its_distribution() -> None:
     process = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True)

@@ -172,6 +172,7 @@ class OneBatch:
         return results
 
 
+@pytest.mark.soak
 async def test_events_arrive_once_and_in_order_when_each_relay_is_killed(
     harness_of: HarnessOf, redis_server: RedisServer
 ) -> None:
@@ -232,6 +233,7 @@ async def test_event_arrives_at_nats_once(nats_server: NatsServer) -> None:
     assert after - before == 1
 
 
+@pytest.mark.soak
 async def test_rabbitmq_keeps_events_without_a_subscriber(rabbitmq_server: RabbitMqServer) -> None:
     created = Message("order.created", {"order_id": 7}, key="7")
     async with (
@@ -296,6 +298,7 @@ async def wait_for_spending(members: Engine, orders: int, cents: int) -> None:
     await asyncio.to_thread(wait_for, f"{orders} orders cost {cents}", has_sums, TIMEOUT_S)
 
 
+@pytest.mark.soak
 async def test_member_service_adds_each_event_of_a_backlog_once(
     broker_url: str, members: Engine
 ) -> None:

@@ -31,6 +31,7 @@ def test_order_log_names_the_seller_of_a_shipment(cluster: ShopCluster, goods: B
     assert actors_of(cluster, order.order_id) == [("create", buyer), ("ship", "seller 21")]
 
 
+@pytest.mark.soak
 def test_order_log_names_the_seller_that_has_agreed_to_a_refund(
     cluster: ShopCluster, goods: Buyer
 ) -> None:

@@ -101,6 +101,7 @@ def test_order_is_paid_shipped_received_and_settled(cluster: ShopCluster, events
     assert (buyer_cents, seller_cents + platform_cents) == (-1900, 1900)
 
 
+@pytest.mark.soak
 def test_refused_cancelled_and_refunded_orders_are_events(
     cluster: ShopCluster, events: Events
 ) -> None:
@@ -155,6 +156,7 @@ def order_of_type(buyer: Buyer, business: Business, extra: str = "") -> order_pb
     return buyer.submit(buyer.request(lines=[line], coupon_ids=[], extra=extra))
 
 
+@pytest.mark.soak
 def test_membership_is_delivered_and_refunded(goods: Buyer) -> None:
     order = order_of_type(goods, seed.MEMBERSHIP)
     assert order.status == order_pb2.ORDER_STATUS_RECEIVED
@@ -163,6 +165,7 @@ def test_membership_is_delivered_and_refunded(goods: Buyer) -> None:
     wait_for("the balance is refunded", goods.holds_nothing, TIMEOUT)
 
 
+@pytest.mark.soak
 def test_phone_credit_is_charged_only_when_the_supplier_delivers(goods: Buyer) -> None:
     refused = order_of_type(goods, seed.PHONE_CREDIT, "138 0000 0000")
     delivered = order_of_type(goods, seed.PHONE_CREDIT, "138 0000 0001")

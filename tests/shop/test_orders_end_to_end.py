@@ -9,7 +9,6 @@ import pytest
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.v1 import balance_pb2, coupon_pb2, inventory_pb2, order_pb2
 
-from tests.support.marks import soak_except
 from tests.support.shop.buyer import TIMEOUT, Buyer
 
 pytestmark = pytest.mark.processes
@@ -42,12 +41,14 @@ def test_confirmed_order_uses_stock_coupon_and_money_and_adds_points(
     assert (points.deliveries, points.points, points.points_logged) == (1, 19, 19)
 
 
+@pytest.mark.one_case
 def test_order_may_be_paid_partly_by_balance(buyer: Buyer, form: Any) -> None:
     order = buyer.submit(buyer.request(money_paid_cents=100, coupon_ids=[], form=form))
     assert (order.price_cents, order.money_paid_cents, order.pay_amount_cents) == (1600, 100, 1500)
     assert buyer.money() == (9900, 0, 100)
 
 
+@pytest.mark.one_case
 def test_order_may_be_paid_partly_by_coins(buyer: Buyer, form: Any) -> None:
     deposit = balance_pb2.DepositRequest(user_id=buyer.user_id, coins=300)
     buyer.cluster.balance.Deposit(deposit, timeout=TIMEOUT)
@@ -58,6 +59,7 @@ def test_order_may_be_paid_partly_by_coins(buyer: Buyer, form: Any) -> None:
     assert buyer.coins() == (0, 0, 300)
 
 
+@pytest.mark.one_case
 def test_order_without_balance_payment_has_no_balance_branch(buyer: Buyer, form: Any) -> None:
     order = buyer.submit(buyer.request(money_paid_cents=0, form=form))
     assert order.status == order_pb2.ORDER_STATUS_CREATED
@@ -68,6 +70,7 @@ def test_order_without_balance_payment_has_no_balance_branch(buyer: Buyer, form:
     assert buyer.money() == (10_000, 0, 0)
 
 
+@pytest.mark.one_case
 def test_coupon_discount_is_limited_to_the_price(cluster: ShopCluster, form: Any) -> None:
     buyer = Buyer(cluster, price_cents=300)
     order = buyer.submit(buyer.request(quantity=1, form=form))
@@ -76,6 +79,7 @@ def test_coupon_discount_is_limited_to_the_price(cluster: ShopCluster, form: Any
     assert buyer.money() == (10_000, 0, 0)
 
 
+@pytest.mark.one_case
 def test_coupon_of_a_shop_discounts_only_the_goods_of_that_shop(
     cluster: ShopCluster, form: Any
 ) -> None:
@@ -104,6 +108,7 @@ def test_coupon_of_a_shop_discounts_only_the_goods_of_that_shop(
     assert [one.state for one in coupons] == [coupon_pb2.COUPON_STATE_FREE] * 2
 
 
+@pytest.mark.one_case
 def test_order_includes_the_shipping_fee_of_its_shop(cluster: ShopCluster, form: Any) -> None:
     shop = inventory_pb2.Shop(shop_id=31, shop_name="Cups", ship_expense_cents=600)
     cluster.inventory.SaveShop(inventory_pb2.SaveShopRequest(shop=shop), timeout=TIMEOUT)
@@ -173,6 +178,7 @@ def test_repeated_request_returns_the_same_order(buyer: Buyer, form: Any) -> Non
     assert buyer.money() == (8900, 0, 1100)
 
 
+@pytest.mark.one_case
 def test_repeated_request_returns_the_same_refusal(buyer: Buyer, form: Any) -> None:
     request = buyer.request(quantity=11, form=form)
     assert buyer.submit(request) == buyer.submit(request)
@@ -213,6 +219,7 @@ def test_concurrent_orders_never_oversell_stock(cluster: ShopCluster) -> None:
         assert buyer.holds_nothing() is not got_one
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
@@ -247,6 +254,7 @@ def test_order_request_error_names_the_field_and_the_allowed_values(
     assert buyer.holds_nothing()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [
@@ -283,6 +291,7 @@ def test_order_of_unknown_goods_or_coupon_is_not_found(buyer: Buyer) -> None:
     assert raised.value.code() is grpc.StatusCode.NOT_FOUND
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("oldest_first", [False, True])
 def test_order_list_is_paged_by_age(buyer: Buyer, oldest_first: bool) -> None:
     placed = [buyer.submit(buyer.request(coupon_ids=[], quantity=1)).order_id for _ in range(5)]
@@ -305,7 +314,8 @@ def test_order_list_is_paged_by_age(buyer: Buyer, oldest_first: bool) -> None:
     assert found == (placed if oldest_first else placed[::-1])
 
 
-@pytest.mark.parametrize("name", soak_except(["inventory", "coupon", "balance", "order"], "order"))
+@pytest.mark.soak
+@pytest.mark.parametrize("name", ["inventory", "coupon", "balance", "order"])
 def test_participant_crash_after_commit_leaves_no_partial_order(buyer: Buyer, name: str) -> None:
     verbs = {"inventory": "reserve", "coupon": "use", "balance": "freeze", "order": "create"}
     cluster, child = buyer.cluster, buyer.cluster.participants[name]

@@ -58,6 +58,7 @@ def test_payment_page_shows_a_qr_code_for_wechat(payer: Payer) -> None:
     payer.wait_for_payment(payment_pb2.PAYMENT_STATUS_ACCEPTED)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("gateway", ["alipay", "wechat"])
 def test_payment_page_has_security_headers(payer: Payer, gateway: str) -> None:
     headers = open_page(payer, gateway=gateway).headers
@@ -66,6 +67,7 @@ def test_payment_page_has_security_headers(payer: Payer, gateway: str) -> None:
     assert (headers["Cache-Control"], headers["X-Content-Type-Options"]) == ("no-store", "nosniff")
 
 
+@pytest.mark.soak
 def test_payment_page_leads_to_the_order_when_nothing_is_left_to_pay(payer: Payer) -> None:
     payer.cancel()
     for gateway in ("alipay", "wechat"):
@@ -74,6 +76,7 @@ def test_payment_page_leads_to_the_order_when_nothing_is_left_to_pay(payer: Paye
         assert page.headers["location"].endswith(f"/paid?out_trade_no={payer.order_id}")
 
 
+@pytest.mark.soak
 def test_payment_page_of_a_spent_code_leads_to_the_order_and_opens_no_trade(payer: Payer) -> None:
     own = {"gateway": "wechat", "trade": f"{payer.order_id}_1"}
     assert f'data-trade="{own["trade"]}"' in open_page(payer, gateway="wechat").text
@@ -88,6 +91,7 @@ def test_payment_page_of_a_spent_code_leads_to_the_order_and_opens_no_trade(paye
     assert open_page(payer, **own).status_code == 303
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("changes", "status", "expected"),
     [

@@ -47,6 +47,7 @@ def test_payment_service_returns_the_newest_movements(cluster: ShopCluster) -> N
     assert (amounts(), amounts(newest=1)) == ([1000, -1000], [-1000])
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 def test_platform_sees_how_the_money_of_orders_is_divided(
     cluster: ShopCluster, platform: StorefrontUser

@@ -50,6 +50,7 @@ def run_inventory(run: Run, tmp_path: Path) -> Run:
     return run_it
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("url", "code", "expected"),
     [
@@ -69,6 +70,7 @@ def test_participant_process_reports_an_unusable_database(
     assert expected in err
 
 
+@pytest.mark.soak
 def test_participant_process_reports_an_address_in_use(run_inventory: Run) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
@@ -79,6 +81,7 @@ def test_participant_process_reports_an_address_in_use(run_inventory: Run) -> No
     assert f"cannot listen on {address}" in err
 
 
+@pytest.mark.soak
 def test_participant_process_reports_an_unknown_failpoint(
     run_inventory: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,6 +91,7 @@ def test_participant_process_reports_an_unknown_failpoint(
     assert "ACTION:OPERATION[:committed]" in err
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("option", ["listen", "advertise", "database"])
 def test_shared_process_rejects_the_options_of_a_single_participant(
     run: Run, monkeypatch: pytest.MonkeyPatch, option: str
@@ -142,6 +146,7 @@ def test_child_start_failure_includes_the_log(tmp_path: Path) -> None:
         child.start()
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 def test_child_that_ends_right_after_listening_can_be_restarted(
     tmp_path: Path,

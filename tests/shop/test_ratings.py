@@ -69,6 +69,7 @@ def test_item_is_rated_once_after_its_receipt(cluster: ShopCluster, goods: Buyer
     assert rate(cluster, order.order_id, 5) == f"there is no item {order.order_id}"
 
 
+@pytest.mark.soak
 def test_only_the_seller_of_the_goods_answers_a_rating(cluster: ShopCluster, goods: Buyer) -> None:
     order = goods.submit(goods.request())
     deliver(cluster, order)
@@ -88,6 +89,7 @@ def test_only_the_seller_of_the_goods_answers_a_rating(cluster: ShopCluster, goo
     assert (found.stars, found.answer) == (2, "sorry")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 def test_goods_page_shows_a_rating_with_its_answer(
     cluster: ShopCluster, storefront: str, seller: StorefrontUser, goods: Buyer

@@ -99,6 +99,7 @@ def test_services_reject_changes_by_sellers_of_other_shops(
         assert reason == f"{what} belongs to shop 11; the seller's shops: 12"
 
 
+@pytest.mark.soak
 def test_services_show_sellers_only_their_own_shops(cluster: ShopCluster, goods: Buyer) -> None:
     second = Buyer(cluster, shop_id=12)
     foreign = goods.submit(goods.request())
@@ -124,6 +125,7 @@ def test_services_show_sellers_only_their_own_shops(cluster: ShopCluster, goods:
     assert "no goods of the seller's shops" in refusal_of(cluster.order.GetOrder, query, SELLER)
 
 
+@pytest.mark.soak
 def test_warehouse_lets_sellers_list_and_ship_only_their_own_parcels(
     cluster: ShopCluster, goods: Buyer
 ) -> None:
@@ -143,6 +145,7 @@ def test_warehouse_lets_sellers_list_and_ship_only_their_own_parcels(
     assert call(cluster.order.ShipOrder, ship, SELLER).refusal.code == "parcels_differ"
 
 
+@pytest.mark.soak
 def test_services_list_points_and_texts_only_for_the_buyer_of_the_order(
     cluster: ShopCluster, goods: Buyer
 ) -> None:
@@ -161,6 +164,7 @@ def test_services_list_points_and_texts_only_for_the_buyer_of_the_order(
     assert [counts(user_id) for user_id in (0, goods.user_id + 1)] == [(0, 0), (0, 0)]
 
 
+@pytest.mark.soak
 def test_platform_decides_appeals(
     cluster: ShopCluster, seller: StorefrontUser, platform: StorefrontUser, goods: Buyer
 ) -> None:
@@ -196,6 +200,7 @@ def test_platform_decides_appeals(
     assert found.state == return_pb2.RETURN_STATE_AGREED
 
 
+@pytest.mark.soak
 def test_office_pages_reject_sellers_of_other_shops(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -221,11 +226,13 @@ def test_office_pages_reject_sellers_of_other_shops(
         ), path
 
 
+@pytest.mark.soak
 def test_office_shows_the_pieces_that_are_locked(seller: StorefrontUser, goods: Buyer) -> None:
     goods.submit(goods.request(quantity=2, money_paid_cents=0))
     assert "8 available, 2 locked for unpaid orders, 0 sold" in seller.open("/office/stock")
 
 
+@pytest.mark.soak
 def test_office_adds_stock_and_changes_the_price(seller: StorefrontUser, goods: Buyer) -> None:
     fields = {"sku_id": str(goods.sku_id), "warehouse_id": "1", "pieces": "5"}
     seller.open("/office/stock")
@@ -256,6 +263,7 @@ def test_office_adds_the_pieces_of_a_form_once(seller: StorefrontUser, goods: Bu
     goods.wait_for_stock((20, 0, 0))
 
 
+@pytest.mark.soak
 def test_office_keeps_a_newer_price_when_an_outdated_form_adds_stock(
     seller: StorefrontUser, goods: Buyer
 ) -> None:

@@ -167,6 +167,7 @@ def test_shop_command_explains_a_refused_order(buyer: Buyer, run: Run) -> None:
     assert todo.startswith("  fix: Order fewer pieces; `trypact shop call inventory.GetStock`")
 
 
+@pytest.mark.soak
 def test_shop_command_pays_and_cancels_orders(buyer: Buyer, run: Run, call: Call) -> None:
     numbers = []
     for _ in range(2):
@@ -220,6 +221,7 @@ def test_shop_command_reports_a_refunded_payment(buyer: Buyer, run: Run) -> None
     ]
 
 
+@pytest.mark.soak
 def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> None:
     words = ("--buyer", buyer.user_id, "--request-id", f"mine-{buyer.number}", "-o", "json")
     first = run("place", buyer.sku_id, *words)
@@ -230,6 +232,7 @@ def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> Non
     assert len(err.splitlines()) == 3
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("words", "code", "expected"),
     [
@@ -318,6 +321,7 @@ def test_deposit_is_added_once_for_each_request_id(buyer: Buyer, run: Run) -> No
     assert buyer.money() == (10_502, 0, 0)
 
 
+@pytest.mark.soak
 def test_add_stock_is_applied_once_for_each_request_id(buyer: Buyer, run: Run, call: Call) -> None:
     (goods,) = call("inventory.GetGoods", sku_ids=[buyer.sku_id])["goods"]
 
@@ -605,6 +609,7 @@ def test_shop_credentials_restores_the_table_and_keeps_valid_secrets(
         assert run(*words, folder)[0] == 0
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("cluster")
 def test_shop_up_requires_tokens_at_its_own_coordinator_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

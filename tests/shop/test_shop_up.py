@@ -9,6 +9,7 @@ from trypact_shop.runtime.process.endpoints import CONSOLE_VARIABLE, COORDINATOR
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.soak
 def test_shop_up_links_to_the_console_while_trypact_dev_runs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -52,6 +52,7 @@ def test_old_form_refunds_nothing_when_a_parcel_has_left_since(
     assert seller.notice() == "¥8.00 has been refunded."
 
 
+@pytest.mark.soak
 def test_old_forms_claim_no_second_refund_when_half_of_the_pieces_were_refunded_since(
     cluster: ShopCluster, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -66,6 +67,7 @@ def test_old_forms_claim_no_second_refund_when_half_of_the_pieces_were_refunded_
     assert seller.problem() == f"{OUTDATED}."
 
 
+@pytest.mark.soak
 def test_old_form_ships_nothing_when_a_piece_was_refunded_since(
     cluster: ShopCluster, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -110,6 +112,7 @@ def test_old_forms_are_rejected_in_the_words_of_a_buyer(
     }
 
 
+@pytest.mark.soak
 def test_old_form_of_a_return_names_the_pieces_that_are_left(
     cluster: ShopCluster, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -123,6 +126,7 @@ def test_old_form_of_a_return_names_the_pieces_that_are_left(
     assert seller.problem() == "You have chosen 2 pieces, but the order has only 1 left."
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("other", ["shipped", "refunded"])
 def test_one_button_refunds_the_rest_when_the_order_of_one_shop_has_ended(
     cluster: ShopCluster, seller: StorefrontUser, goods: Buyer, other: str
@@ -147,6 +151,7 @@ def test_one_button_refunds_the_rest_when_the_order_of_one_shop_has_ended(
     assert label not in seller.page
 
 
+@pytest.mark.soak
 def test_old_retry_claims_no_new_order_when_the_order_was_cancelled_since(
     user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -217,6 +222,7 @@ def test_history_lists_each_change_of_the_price_or_the_shipping_fee(
     assert re.findall(r"<li>\s*([^<\n]+?)\s*<small>", history) == [*["Price changed"] * 2, "Placed"]
 
 
+@pytest.mark.soak
 def test_each_change_of_an_order_is_offered_alone_and_confirmed(
     user: StorefrontUser, goods: Buyer
 ) -> None:

@@ -25,7 +25,11 @@ from tests.shop.browser import (
 from tests.shop.storefront_user import StorefrontUser, register_platform
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
-pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["browser"], indirect=True)]
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.processes,
+    pytest.mark.parametrize("cluster", ["browser"], indirect=True),
+]
 
 
 def open_as(open_shop: Open, user: StorefrontUser, path: str, **options: object) -> Page:
@@ -62,7 +66,6 @@ def stopped(cluster: ShopCluster, name: str) -> Iterator[None]:
         cluster.participants[name].start(cluster.environment())
 
 
-@pytest.mark.soak
 def test_browser_confirms_each_step_of_a_return_after_a_double_click(
     cluster: ShopCluster,
     open_shop: Open,
@@ -183,7 +186,6 @@ def test_browser_keeps_the_input_of_the_checkout_when_the_price_changes_or_the_p
     expect(page.locator("aside")).to_contain_text(re.compile(r"Old Road 1\s+Your note: Ring twice"))
 
 
-@pytest.mark.soak
 def test_browser_shows_the_cart_of_another_tab_before_it_places_the_order(
     cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -203,7 +205,6 @@ def test_browser_shows_the_cart_of_another_tab_before_it_places_the_order(
     assert "There are no orders" in user.open("/orders")
 
 
-@pytest.mark.soak
 def test_browser_offers_no_checkout_of_the_buyer_who_has_signed_in_in_another_tab(
     cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -221,7 +222,6 @@ def test_browser_offers_no_checkout_of_the_buyer_who_has_signed_in_in_another_ta
     expect(page.get_by_role("status")).to_contain_text(f"You opened that form as {names[1]}")
 
 
-@pytest.mark.soak
 def test_browser_leaves_the_spent_code_of_wechat_after_a_wrong_amount(
     open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -236,7 +236,6 @@ def test_browser_leaves_the_spent_code_of_wechat_after_a_wrong_amount(
     expect(page.locator("section", has_text="Payments").locator("li")).to_have_count(1)
 
 
-@pytest.mark.soak
 def test_browser_fits_long_addresses_and_whole_amounts_on_a_phone(
     cluster: ShopCluster, open_shop: Open, seller: StorefrontUser
 ) -> None:
@@ -262,7 +261,6 @@ def test_browser_fits_long_addresses_and_whole_amounts_on_a_phone(
     assert page.get_by_role("cell", name="¥1,234.56").evaluate(lines) == 1
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("fault", [{"responses": "refused"}, {"refunds": "pending"}], ids=str)
 def test_browser_shows_the_amount_of_a_partial_refund_while_the_gateway_has_not_paid_it(
     cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer, fault: dict[str, str]
@@ -286,7 +284,6 @@ def test_browser_shows_the_amount_of_a_partial_refund_while_the_gateway_has_not_
     expect(page.locator("aside")).to_contain_text("Total refunded¥8.00")
 
 
-@pytest.mark.soak
 def test_browser_shows_a_running_refund_and_nothing_to_ship_while_balance_is_stopped(
     cluster: ShopCluster, open_shop: Open, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -303,7 +300,6 @@ def test_browser_shows_a_running_refund_and_nothing_to_ship_while_balance_is_sto
     expect_status(page, "Refunded")
 
 
-@pytest.mark.soak
 def test_browser_marks_a_page_during_an_outage_and_recovers_after_it(
     cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:

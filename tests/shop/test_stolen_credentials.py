@@ -224,6 +224,7 @@ def admin_attacks(channel: grpc.Channel, thief: str, victim: Victim) -> Iterator
         yield "list", admin.ListTransactions, admin_pb2.ListTransactionsRequest()
 
 
+@pytest.mark.one_case
 @pytest.mark.usefixtures("unchanged")
 @pytest.mark.parametrize("thief", [*ENDPOINTS, *VIEWERS])
 def test_coordinator_denies_a_token_everything_beyond_its_duties(
@@ -280,6 +281,7 @@ def is_duty(thief: str, method: str) -> bool:
     return thief == "operator" or name in CALLS.get(thief, "").split()
 
 
+@pytest.mark.one_case
 @pytest.mark.usefixtures("unchanged")
 @pytest.mark.parametrize("thief", [*ENDPOINTS, "storefront", *VIEWERS])
 def test_services_deny_a_key_everything_beyond_its_duties(
@@ -324,6 +326,7 @@ def test_services_return_only_the_fields_that_a_caller_needs(
     ]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("chosen", [{"role": "ROLE_PLATFORM"}, {"user_id": 19_999}])
 def test_member_service_lets_the_storefront_create_only_new_buyers(
     cluster: ShopCluster, channels: dict[str, grpc.Channel], chosen: dict[str, Any]

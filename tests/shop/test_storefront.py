@@ -122,6 +122,7 @@ def test_storefront_offers_no_payment_when_one_has_arrived(
     goods.wait_for_stock((8, 0, 0))
 
 
+@pytest.mark.soak
 def test_storefront_uses_coins_and_balance(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -170,6 +171,7 @@ def test_storefront_records_the_receipt_of_a_parcel(
     assert f'href="http://console.test/transaction?xid={order.xid}"' in user.page
 
 
+@pytest.mark.soak
 def test_storefront_applies_the_chosen_coupons(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -206,6 +208,7 @@ def test_storefront_keeps_the_recipient_when_the_choice_of_discounts_changes(
     assert 'value="Harbour Road 12"' in user.page
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("name", "price"), [("coupon", "¥6.00"), ("coins", "¥5.00"), ("balance", "¥7.00")]
 )
@@ -277,6 +280,7 @@ def test_storefront_hides_deleted_orders(user: StorefrontUser, goods: Buyer) -> 
     assert page in user.open("/orders")
 
 
+@pytest.mark.soak
 def test_storefront_shows_a_refused_order_and_keeps_the_cart(
     user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -388,6 +392,7 @@ def test_storefront_hides_orders_of_other_users(
     assert "status created" in user.open(order_page)
 
 
+@pytest.mark.soak
 def test_storefront_requires_a_sign_in_for_carts_and_orders(user: StorefrontUser) -> None:
     for path in ("/cart", "/checkout", "/orders", "/orders/1"):
         user.open(path)
@@ -608,7 +613,7 @@ def test_storefront_shows_the_order_as_placed_to_buyer_and_seller(
 @pytest.mark.parametrize(
     ("path", "text"),
     [
-        pytest.param("/orders", "Waiting for payment", marks=pytest.mark.soak),
+        ("/orders", "Waiting for payment"),
         ("/orders/{}", "If you have paid"),
     ],
 )
@@ -776,6 +781,7 @@ def test_storefront_leads_buyer_seller_and_platform_through_a_return(
     ]
 
 
+@pytest.mark.soak
 def test_storefront_shows_each_total_as_the_sum_of_its_lines(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -811,6 +817,7 @@ def test_storefront_shows_each_total_as_the_sum_of_its_lines(
     ]
 
 
+@pytest.mark.soak
 def test_storefront_changes_only_returns_of_the_user(
     cluster: ShopCluster, user: StorefrontUser, storefront: str, goods: Buyer
 ) -> None:

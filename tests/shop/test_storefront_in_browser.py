@@ -32,7 +32,6 @@ from tests.shop.storefront_user import (
     register_platform,
     register_seller,
 )
-from tests.support.marks import soak_except
 from tests.support.shop.buyer import TIMEOUT, Buyer
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["browser"], indirect=True)]
@@ -231,10 +230,9 @@ SELLER_PAGES = tuple(
 PLATFORM_PAGES = tuple(f"/platform/{name}" for name in ("returns", "payments", "settlements"))
 
 
-@pytest.mark.parametrize("screen", soak_except([WIDE, NARROW], NARROW), ids=["wide", "narrow"])
-@pytest.mark.parametrize(
-    "paths", soak_except([BUYER_PAGES, SELLER_PAGES, PLATFORM_PAGES], BUYER_PAGES)
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("screen", [WIDE, NARROW], ids=["wide", "narrow"])
+@pytest.mark.parametrize("paths", [BUYER_PAGES, SELLER_PAGES, PLATFORM_PAGES])
 def test_browser_shows_accessible_pages(
     open_shop: Open,
     seller: StorefrontUser,

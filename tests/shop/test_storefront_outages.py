@@ -8,10 +8,13 @@ from trypact_shop.contracts.errors import TRY_AGAIN
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 
 from tests.shop.storefront_user import PASSWORD, StorefrontUser
-from tests.support.marks import soak_except
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
-pytestmark = [pytest.mark.processes, pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)]
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.processes,
+    pytest.mark.parametrize("cluster", ["sqlite"], indirect=True),
+]
 
 # An address, the name of a variable, or a status of gRPC.
 _INTERNALS = re.compile(r"\d+\.\d+\.\d+\.\d+\S*|localhost|TRYPACT_\w+|UNAVAILABLE")
@@ -50,8 +53,7 @@ def test_checkout_places_an_order_when_the_balance_service_hangs(
 
 
 # Each case restarts a process.
-@pytest.mark.soak
-@pytest.mark.parametrize("service", soak_except(NEEDED_BY, "order"))
+@pytest.mark.parametrize("service", NEEDED_BY)
 def test_storefront_error_names_no_address_or_variable_when_a_service_is_down(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer, service: str
 ) -> None:

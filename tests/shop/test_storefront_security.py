@@ -84,6 +84,7 @@ def test_form_of_another_account_never_runs_for_the_user_who_has_signed_in_since
     assert user.path == "/addresses"
 
 
+@pytest.mark.soak
 def test_tab_with_an_expired_form_signs_out_but_no_other_site_does(
     user: StorefrontUser,
 ) -> None:
@@ -107,12 +108,14 @@ def test_storefront_escapes_the_texts_of_users(user: StorefrontUser) -> None:
     assert "<img src=x>" not in user.page
 
 
+@pytest.mark.soak
 def test_storefront_rejects_large_forms(user: StorefrontUser) -> None:
     user.post("/sign-in", name="a" * FIELD_BYTES_MAX, password="long enough")
 
     assert (user.status, "Field exceeded maximum size" in user.page) == (400, True)
 
 
+@pytest.mark.soak
 def test_storefront_accepts_the_largest_forms_of_its_pages(user: StorefrontUser) -> None:
     fields = {
         "form_token": user.token(),
@@ -126,6 +129,7 @@ def test_storefront_accepts_the_largest_forms_of_its_pages(user: StorefrontUser)
     assert user.http.post("/sign-in", data=fields).status_code == 422
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("fields", "status"), [(FIELDS_MAX, 422), (FIELDS_MAX + 1, 400)])
 def test_storefront_limits_the_fields_of_a_form(
     user: StorefrontUser, fields: int, status: int
@@ -134,6 +138,7 @@ def test_storefront_limits_the_fields_of_a_form(
     assert user.http.post("/sign-in", data=form).status_code == status
 
 
+@pytest.mark.soak
 def test_storefront_rejects_multipart_forms(user: StorefrontUser) -> None:
     body = '--b\r\nContent-Disposition: form-data; name="form_token"\r\n\r\n+2AA-\r\n--b--\r\n'
     headers = {"content-type": "multipart/form-data; boundary=b; charset=utf-7"}
@@ -168,6 +173,7 @@ async def test_storefront_protects_its_cookies(
     assert {"httponly", "samesite=lax"} <= set(plain.split("; "))
 
 
+@pytest.mark.soak
 async def test_storefront_limits_failed_sign_ins_of_an_address(
     guest: httpx.AsyncClient, user: StorefrontUser
 ) -> None:
@@ -182,10 +188,12 @@ async def test_storefront_limits_failed_sign_ins_of_an_address(
     user.register()
 
 
+@pytest.mark.soak
 def test_storefront_hides_the_sample_accounts_by_default(user: StorefrontUser) -> None:
     assert seed.PASSWORD not in user.open("/sign-in")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("path", ["/sign-out", "/sign-in"])
 async def test_storefront_rejects_a_copied_cookie_when_its_sign_in_has_ended(
     user: StorefrontUser, guest: httpx.AsyncClient, path: str
@@ -234,10 +242,7 @@ def test_shop_servers_reject_foreign_host_names(cluster: ShopCluster, storefront
     ("role", "requests_max"),
     [
         ("buyer", 3),
-        *(
-            pytest.param(role, ALL, marks=pytest.mark.soak)
-            for role in ("buyer", "office", "platform")
-        ),
+        *((role, ALL) for role in ("buyer", "office", "platform")),
     ],
 )
 async def test_storefront_survives_hostile_values(
@@ -272,7 +277,7 @@ async def test_storefront_survives_hostile_values(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("requests_max", [6, pytest.param(ALL, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("requests_max", [6, ALL])
 async def test_payment_pages_survive_hostile_values(
     cluster: ShopCluster, requests_max: int
 ) -> None:

@@ -19,10 +19,9 @@ from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 from tests.support.shop.deployments import on_all_databases
 from tests.support.shop.participant_harness import ParticipantHarness
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.soak, pytest.mark.long]
 
 
-@pytest.mark.soak
 @on_all_databases
 def test_text_message_is_sent_after_an_outage_of_the_provider(cluster: ShopCluster) -> None:
     buyer, url = Buyer(cluster), f"http://{cluster.gateway.endpoint}"

@@ -59,6 +59,7 @@ def accounts(user: StorefrontUser) -> list[str]:
     return ["".join(re.findall('class="user"[^>]*>([^<]*)', page)) for page in pages]
 
 
+@pytest.mark.soak
 def test_sign_in_and_sign_out_keep_the_accounts_of_other_areas(
     cluster: ShopCluster, user: StorefrontUser
 ) -> None:
@@ -75,6 +76,7 @@ def test_sign_in_and_sign_out_keep_the_accounts_of_other_areas(
     assert accounts(user) == [""] * 3
 
 
+@pytest.mark.soak
 def test_sign_out_ends_the_sign_ins_of_a_seller_who_also_buys(seller: StorefrontUser) -> None:
     assert accounts(seller) == [seller.name, seller.name, ""]
 
@@ -83,6 +85,7 @@ def test_sign_out_ends_the_sign_ins_of_a_seller_who_also_buys(seller: Storefront
     assert accounts(seller) == [""] * 3
 
 
+@pytest.mark.soak
 def test_tab_of_a_buyer_changes_nothing_for_the_buyer_who_has_signed_in_since(
     user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -102,6 +105,7 @@ def test_tab_of_a_buyer_changes_nothing_for_the_buyer_who_has_signed_in_since(
     assert (tab.path, tab.status) == (first.path, 200)
 
 
+@pytest.mark.soak
 def test_older_checkout_does_not_ask_for_an_order_that_another_tab_has_placed(
     user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -149,6 +153,7 @@ def test_double_click_runs_each_command_of_a_buyer_once_beside_the_tabs_of_the_s
     assert click("Sign out") == "You are signed out of the shop"
 
 
+@pytest.mark.soak
 def test_double_click_runs_each_command_of_a_seller_once_beside_the_tab_of_its_buyer(
     cluster: ShopCluster, clicker: DoubleClicker
 ) -> None:
@@ -178,6 +183,7 @@ def test_double_click_runs_each_command_of_a_seller_once_beside_the_tab_of_its_b
         assert (user.problem(), notice in user.notice()) == ("", True), label
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("ending", ["cancelled", "refunded"])
 def test_old_tabs_change_nothing_and_explain_why_when_the_order_has_ended(
     cluster: ShopCluster, seller: StorefrontUser, goods: Buyer, ending: str
@@ -238,6 +244,7 @@ def assert_forms_are_rejected(
     assert read(cluster, order) == ended
 
 
+@pytest.mark.soak
 def test_checkout_keeps_the_other_discounts_after_an_invalid_amount_and_all_after_a_reload(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer
 ) -> None:

@@ -63,6 +63,19 @@ def test_rule_keeps_cases_that_differ_in_more_than_their_driver() -> None:
     assert not not_selected(cases)
 
 
+def test_rule_selects_one_case_of_a_marked_test_on_each_database() -> None:
+    modes = ("alone", "in a batch")
+    cases = [
+        *(case for mode in modes for case in cases_of("test_try", ["psycopg", "redis"], mode)),
+        *cases_of("test_publish", ["kafka", "rabbitmq"]),
+    ]
+
+    others = not_selected(replace(case, needs_one_case=True) for case in cases)
+
+    selected = sorted(case.values[0] for case in cases if case.id not in others)
+    assert selected in (["kafka", "psycopg", "redis"], ["psycopg", "rabbitmq", "redis"])
+
+
 def test_rule_spreads_tests_over_all_drivers_except_large_clusters() -> None:
     cases = [case for number in range(100) for case in cases_of(f"test_{number}", ALL_DRIVERS)]
 

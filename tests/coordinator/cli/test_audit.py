@@ -64,6 +64,7 @@ async def test_audit_lists_commands_by_actor_command_xid_and_day(tmp_path: Path)
         assert rows[1]["reason"] == "'=1+1"
 
 
+@pytest.mark.soak
 async def test_audit_verification_names_a_changed_row_and_a_cut_end(tmp_path: Path) -> None:
     path = tmp_path / "journal.db"
     async with serving(path) as coordinator:

@@ -261,6 +261,7 @@ async def test_coordinator_ignores_variables_and_ends_with_its_stdin(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("flags", "problem"),
     [

@@ -127,6 +127,7 @@ def test_scratch_database_keeps_a_table_that_appears_during_its_start(
     assert objects(postgres_url) == [name]
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_journal_test_reports_failed_and_skipped_cases(
     postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -31,6 +31,7 @@ from tests.support.waiting import SECONDS_MAX
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("command", ["serve --workers 2", "serve", "journal migrate"])
 async def test_command_creates_no_journal_that_is_not_named(command, tmp_path):
     variables = {"TRYPACT_JOURNAL_URL": "postgresql://ada:secret@db/journal", "TRYPACT_JOURNAL": ""}
@@ -131,6 +132,7 @@ async def test_coordinator_stops_when_another_one_owns_the_journal(tmp_path: Pat
     assert b"Traceback" not in err
 
 
+@pytest.mark.soak
 async def test_serve_reports_invalid_addresses_journals_and_settings(tmp_path: Path) -> None:
     read_only = tmp_path / "folder.db"
     read_only.mkdir()
@@ -214,6 +216,7 @@ async def test_dev_prints_its_addresses_and_journal(tmp_path: Path) -> None:
         await coordinator.stop()
 
 
+@pytest.mark.soak
 @pytest.mark.linux
 async def test_console_restarts_and_ends_with_the_coordinator(tmp_path: Path) -> None:
     console = ("--console-listen", "127.0.0.1:0")
@@ -381,6 +384,7 @@ async def test_dev_reads_config_file_and_help_has_its_defaults(tmp_path: Path) -
     assert "`trypact dev` uses sqlite:///trypact-dev.db" in verified.error
 
 
+@pytest.mark.soak
 @pytest.mark.linux
 async def test_requests_succeed_while_workers_restart_one_after_another(
     tmp_path: Path, postgres_url: str
@@ -416,6 +420,7 @@ async def wait_for_log(coordinator: RunningCoordinator, event: str) -> bytes:
     raise AssertionError(f"the coordinator ended without logging {event}")
 
 
+@pytest.mark.soak
 async def test_invalid_settings_of_workers_are_reported_once(tmp_path: Path) -> None:
     unreachable = ("--journal", "postgresql://127.0.0.1:1/none")
     result, sqlite = await asyncio.gather(

@@ -56,6 +56,7 @@ async def page_after(browser: Browser, response: httpx.Response) -> str:
     return await browser.open(response.headers["location"])
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", REPORTS)
 async def test_form_that_is_sent_repeatedly_runs_once_and_reports_its_success(
     harness: Harness, browser: Browser, name: str
@@ -72,6 +73,7 @@ async def test_form_that_is_sent_repeatedly_runs_once_and_reports_its_success(
     assert (await browser.open("/audit")).count("ticket 7") == 1
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("is_simultaneous", [False, True])
 @pytest.mark.parametrize("name", ["retry", "extend", "pause", "resume", "cancel"])
 async def test_second_operator_reads_that_nothing_was_changed(
@@ -101,6 +103,7 @@ async def test_second_operator_reads_that_nothing_was_changed(
     assert ("nothing to retry" if name == "retry" else "unchanged") in await cli(harness, line)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("end", ["paid", "cancelled", "expired"])
 async def test_each_command_says_how_a_finished_order_has_ended(
     harness: Harness, browser: Browser, end: str

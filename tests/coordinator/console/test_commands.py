@@ -142,6 +142,7 @@ async def test_wake_confirms_a_paid_order(harness: Harness, browser: Browser) ->
     assert "is not possible" in await browser.open("/command/wake?xid=x", 409)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("timeout", "error"),
     [

@@ -80,6 +80,7 @@ async def run_as_two_operators(
     return first.get_by_role("status"), second.locator("main")
 
 
+@pytest.mark.soak
 async def test_paused_order_that_is_cancelled_says_that_it_waits_for_resume(
     harness: Harness, tabs: list[Page]
 ) -> None:
@@ -182,6 +183,7 @@ async def test_participant_is_paused_and_resumed(tabs: list[Page]) -> None:
         await expect(late).to_contain_text(obstacle)
 
 
+@pytest.mark.soak
 async def test_bulk_skip_opens_at_its_warning_on_a_phone_and_runs_once(
     harness: Harness, tabs: list[Page]
 ) -> None:

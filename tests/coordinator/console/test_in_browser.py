@@ -28,7 +28,6 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from tests.support.cli import run
 from tests.support.console import console_at, console_of, execute_until_stuck
 from tests.support.harness import MESSAGE, Harness, branch, run_harness
-from tests.support.marks import soak_except
 from tests.support.scripted_participant import ok, refuses, says
 from tests.support.servers.process import free_port
 from tests.support.servers.proxy import Proxy
@@ -128,6 +127,7 @@ async def open_page(chromium: Browser, address: str, errors: list[str]) -> Async
         await context.close()
 
 
+@pytest.mark.soak
 async def test_search_by_keyboard_finds_an_order(open_page: Open) -> None:
     page = await open_page("/")
 
@@ -282,6 +282,7 @@ async def test_fold_stays_open_and_focused_while_the_page_updates(
     await expect(summary).to_be_focused()
 
 
+@pytest.mark.soak
 async def test_commands_work_without_javascript(coordinator: Harness, open_page: Open) -> None:
     await coordinator.begin("plain")
     page = await open_page("/transaction?xid=plain", java_script_enabled=False)
@@ -294,6 +295,7 @@ async def test_commands_work_without_javascript(coordinator: Harness, open_page:
     await expect(page.get_by_role("heading", name="plain")).to_contain_text("Cancelled")
 
 
+@pytest.mark.soak
 async def test_page_updates_itself_and_reports_when_it_cannot(
     coordinator: Harness, open_page: Open, errors: list[str]
 ) -> None:
@@ -523,7 +525,7 @@ async def test_long_branch_name_stays_in_its_column(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("view", soak_except(VIEWS, "narrow"))
+@pytest.mark.parametrize("view", VIEWS)
 async def test_dotted_name_is_not_broken_within_a_word(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:
@@ -542,7 +544,7 @@ async def test_dotted_name_is_not_broken_within_a_word(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("view", soak_except(VIEWS, "narrow"))
+@pytest.mark.parametrize("view", VIEWS)
 async def test_pages_are_accessible_and_fit_the_window(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:
@@ -581,7 +583,7 @@ async def test_pages_are_accessible_and_fit_the_window(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("view", soak_except(VIEWS, "narrow"))
+@pytest.mark.parametrize("view", VIEWS)
 async def test_labels_of_axes_do_not_overlap(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:

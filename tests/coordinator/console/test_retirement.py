@@ -50,6 +50,7 @@ async def lose_coupon(harness: Harness) -> None:
         await harness.coordinator._driver.wait(xid, lambda tx: tx.stuck)
 
 
+@pytest.mark.soak
 async def test_retired_participant_leaves_no_transaction_and_no_complaint(
     harness: Harness, browser: Browser, tmp_path: Path
 ) -> None:

@@ -84,6 +84,7 @@ async def test_command_is_not_repeated_when_it_may_have_had_an_effect() -> None:
     assert (lost.code, repeated.code) == (1, 0), repeated.err
 
 
+@pytest.mark.soak
 async def test_console_leaves_a_coordinator_that_is_cut_off_from_the_journal(
     postgres_server: PostgresServer,
 ) -> None:

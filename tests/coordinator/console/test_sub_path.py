@@ -74,6 +74,7 @@ async def crawl(client: httpx.AsyncClient) -> set[tuple[str, str]]:
     return {(method, patterns.get(path.rpartition("/")[0], path)) for method, path, *_ in seen}
 
 
+@pytest.mark.one_case
 @pytest.mark.nginx
 async def test_console_keeps_every_link_form_and_redirect_under_its_path(
     harness: Harness, proxied: Browser

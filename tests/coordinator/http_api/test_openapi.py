@@ -80,6 +80,7 @@ def validate(document: Any, name: str, value: object) -> None:
     assert set(value) == described - optional
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("phases", "examples"),
@@ -88,7 +89,7 @@ def validate(document: Any, name: str, value: object) -> None:
         pytest.param(
             "examples,coverage,fuzzing,stateful",
             100,
-            marks=(pytest.mark.soak, pytest.mark.timeout(1800)),
+            marks=pytest.mark.timeout(1800),
         ),
     ],
 )

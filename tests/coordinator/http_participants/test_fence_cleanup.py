@@ -185,6 +185,7 @@ async def check_cleanup(folder: Path, fence: Fence, front: Front) -> None:
         assert ping.error is None
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("name", "database", "start"),
     [
@@ -214,6 +215,7 @@ async def front_of(participant: trypact.Participant, transport: str) -> AsyncIte
             yield url
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("transport", "kind"),
     [("http", "django"), ("http", "async"), ("grpc", "engine"), ("grpc", "async external")],
@@ -292,6 +294,7 @@ def test_routines_check_each_row_again_when_they_delete_it(
     assert began <= fence.changed_at()[MARKER] + 300_000_000 <= now_us()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("transport", ["http", "grpc"])
 async def test_coordinator_cleans_each_database_although_one_fails(
     tmp_path: Path, transport: str

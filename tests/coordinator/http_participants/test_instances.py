@@ -204,6 +204,7 @@ async def test_ping_and_explanation_name_a_remedy_for_http(site: Deployment) -> 
         await until(explains_the_remedy, period_s=0.1)
 
 
+@pytest.mark.soak
 async def test_call_key_rotation_reaches_the_instance_and_fails_no_call(site: Deployment) -> None:
     async with Service() as service:
         old = await register(site, service, "1-a")

@@ -26,6 +26,7 @@ OUTAGES = {
 }
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("outage", OUTAGES)
 async def test_url_that_is_down_gets_no_new_tries_until_it_responds(
     outage: str, service: Service, tmp_path: Path

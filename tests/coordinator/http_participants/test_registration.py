@@ -250,6 +250,7 @@ async def test_settings_file_registers_once_and_rotates_a_changed_secret(
         assert "settings file" in rejected.err
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("url", "secret", "error"),
     [
@@ -291,6 +292,7 @@ async def test_registration_reaches_a_copy_of_the_journal_and_all_its_coordinato
         assert await signatures(second, service) == 2
 
 
+@pytest.mark.soak
 @pytest.mark.postgres
 async def test_changed_registration_applies_at_all_coordinators_when_its_command_returns(
     service: Service, tmp_path: Path, postgres_url: str
@@ -320,6 +322,7 @@ async def test_changed_registration_applies_at_all_coordinators_when_its_command
         await all_closed(first)
 
 
+@pytest.mark.soak
 @pytest.mark.postgres
 @pytest.mark.processes
 async def test_workers_share_the_participants_of_the_settings_file(

@@ -76,6 +76,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.one_case
 @pytest.mark.long
 @pytest.mark.long_timeouts
 @pytest.mark.parametrize("case", REFUSED)

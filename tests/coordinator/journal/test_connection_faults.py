@@ -155,6 +155,7 @@ async def test_reconnected_coordinator_detects_lost_history(
     assert await journal.load("z") is None
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("lost", LOSSES)
 async def test_heartbeat_hides_no_loss_when_only_its_connection_is_replaced(
     journal: Journal, url: str, lost: str
@@ -249,6 +250,7 @@ async def test_journal_rejects_a_database_with_another_journal_after_a_restart(
 # ---------------------------------------------------------------- the environment
 
 
+@pytest.mark.soak
 async def test_all_connections_give_up_when_the_server_hangs(
     journal: Journal, url: str, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -50,6 +50,7 @@ async def sessions_of(url: str) -> list[Any]:
         return await (await connection.execute(SESSIONS)).fetchall()
 
 
+@pytest.mark.soak
 @pytest.mark.linux
 @pytest.mark.parametrize("hangs", [True, False], ids=["hung primary", "commits wait for standby"])
 async def test_journal_moves_to_the_promoted_standby_and_stays_there(hangs: bool) -> None:
@@ -78,6 +79,7 @@ async def test_journal_moves_to_the_promoted_standby_and_stays_there(hangs: bool
         assert (await maintenance.verify(url)).transactions == 3
 
 
+@pytest.mark.soak
 async def test_statements_wait_in_their_sessions_during_a_stall(
     postgres_server: PostgresServer,
 ) -> None:
@@ -113,6 +115,7 @@ async def test_server_ends_a_statement_that_is_abandoned_at_its_deadline(
             pass
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("fails_at", [b"", b"pg_terminate_backend"], ids=["at once", "retried"])
 async def test_writer_ends_its_previous_session_so_that_no_delayed_statement_runs(
     postgres_server: PostgresServer, postgres_url: str, fails_at: bytes

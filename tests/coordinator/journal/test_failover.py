@@ -171,6 +171,7 @@ async def fail_over_alone(database: Database, early: Any) -> None:
         await early.load("early")
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("term", ["same", "next"])
 async def test_suspicion_ends_when_the_late_coordinator_confirms(
     database: Database, pair: list[Any], term: str
@@ -220,6 +221,7 @@ async def test_late_coordinator_detects_a_loss_despite_later_writes(
         await early.cluster.renew()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("fate", ["silent", "restarted"])
 async def test_loss_is_assumed_if_a_coordinator_stops_with_the_primary(
     database: Database, pair: list[Any], fate: str, monkeypatch: pytest.MonkeyPatch

@@ -134,6 +134,7 @@ async def test_searches_for_words_and_labels_read_few_rows_of_a_large_journal(
         assert await work_of(large, find, needs_rows=True) < ROWS / 10, query
 
 
+@pytest.mark.soak
 async def test_searches_skip_the_old_rows_that_a_backup_keeps(postgres_url: str) -> None:
     journal = PostgresJournal(postgres_url)
     await journal.open("me")
@@ -169,6 +170,7 @@ async def test_searches_skip_the_old_rows_that_a_backup_keeps(postgres_url: str)
     assert of_recent_timers < 10
 
 
+@pytest.mark.soak
 async def test_requests_sweeper_cleaners_and_counts_do_not_wait_for_searches(
     large: Journal, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -88,6 +88,7 @@ async def test_postgres_journal_records_a_loss_after_the_restore_of_a_dump_with_
         await journal.close()
 
 
+@pytest.mark.soak
 async def test_postgres_journal_records_a_loss_after_each_restore_on_a_new_server(
     postgres_server: PostgresServer, postgres_url: str
 ) -> None:
@@ -110,6 +111,7 @@ async def test_postgres_journal_records_a_loss_after_each_restore_on_a_new_serve
     assert losses == [False, True]
 
 
+@pytest.mark.soak
 async def test_coordinator_without_a_lease_does_not_hide_the_restore_of_a_dump(
     postgres_server: PostgresServer, postgres_url: str
 ) -> None:
@@ -128,6 +130,7 @@ async def test_coordinator_without_a_lease_does_not_hide_the_restore_of_a_dump(
         await other.close()
 
 
+@pytest.mark.soak
 async def test_postgres_journal_has_no_loss_when_its_coordinator_has_followed_a_complete_dump(
     postgres_server: PostgresServer, postgres_url: str
 ) -> None:
@@ -141,6 +144,7 @@ async def test_postgres_journal_has_no_loss_when_its_coordinator_has_followed_a_
         await journal.close()
 
 
+@pytest.mark.soak
 @pytest.mark.postgres
 async def test_postgres_journal_has_no_loss_when_its_coordinators_stop_during_pg_upgrade() -> None:
     server = PostgresServer()

@@ -309,6 +309,7 @@ async def test_copy_has_same_content_as_journal(
     await journal.close()
 
 
+@pytest.mark.one_case
 @COPIES
 async def test_copy_requires_empty_target_and_no_coordinator(
     url: str, to: str, request: pytest.FixtureRequest, tmp_path: Path
@@ -346,6 +347,7 @@ async def test_verify_works_while_coordinator_runs(url: str) -> None:
     await journal.close()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("change", "problem"),
     [

@@ -105,6 +105,7 @@ async def test_several_hosts_are_rejected_without_galera(url: str) -> None:
     assert "must have a single host" in await open_error(url.replace(host, f"{host},127.0.0.1:1"))
 
 
+@pytest.mark.soak
 @pytest.mark.mysql
 async def test_verify_ca_checks_the_authority_but_not_the_name(tmp_path: Path) -> None:
     write_certificates(tmp_path, ("127.0.0.1",))
@@ -164,6 +165,7 @@ def test_settings_that_can_lose_commits_are_found(variables: Any, unsafe: Any) -
     assert list(unsafe_settings(variables)) == unsafe
 
 
+@pytest.mark.soak
 async def test_start_warns_of_a_server_that_does_not_flush(url: str) -> None:
     journal = MysqlJournal(url)
     with capture_logs() as logged:
@@ -259,6 +261,7 @@ async def test_lease_does_not_end_while_a_batch_waits_for_a_lock(
     await successor.close()
 
 
+@pytest.mark.soak
 async def test_server_unlocks_the_lease_of_a_coordinator_that_pauses_in_a_commit(
     journal: MysqlJournal, url: str
 ) -> None:
@@ -332,6 +335,7 @@ async def test_failed_command_and_failed_coordinator_do_not_keep_the_journal_loc
     assert (await journal.append([write(created("x"))])).statuses == APPLIED
 
 
+@pytest.mark.soak
 async def test_command_fails_when_a_coordinator_has_started_during_its_pause(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -458,6 +462,7 @@ FROM transactions, (
 """
 
 
+@pytest.mark.soak
 async def test_queries_read_few_rows_of_a_large_mysql_journal(
     journal: MysqlJournal, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

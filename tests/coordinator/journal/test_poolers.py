@@ -62,6 +62,7 @@ async def test_journal_refuses_a_pooler_in_transaction_mode(
     await journal.close()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "setting",
     [

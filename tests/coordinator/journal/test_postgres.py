@@ -433,6 +433,7 @@ async def test_read_only_database_is_reported(
     assert (await journal.append(batch)).statuses == (WriteStatus.APPLIED,)
 
 
+@pytest.mark.soak
 async def test_postgres_batch_is_atomic_when_disk_is_full(
     journal: PostgresJournal, database: Database
 ) -> None:

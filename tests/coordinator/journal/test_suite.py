@@ -117,6 +117,7 @@ async def test_suite_detects_a_commit_after_the_end_of_its_lease(
         await takeover.take_over_at_each_request(open_another, gate, is_cut=is_cut)
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("unlocked_batch")
 @pytest.mark.parametrize("opener", [UnlockedLeaseJournal], indirect=True)
 @pytest.mark.parametrize("is_cut", [False, True])
@@ -134,6 +135,7 @@ async def test_suite_skips_a_race_when_the_takeover_outlasts_the_hold(
         await takeover.take_over_at_each_request(open_another, gate, is_cut=is_cut)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("opener", [open_journal], indirect=True)
 async def test_suite_skips_a_race_when_the_server_has_ended_the_held_session(
     open_another: Opener,

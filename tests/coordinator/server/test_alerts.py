@@ -218,6 +218,7 @@ async def test_notification_is_repeated_with_the_same_id_after_a_crash_while_it_
     assert [each.id for each in receiver.take_all()] == [first.id]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("status", [404, 500, 303])
 async def test_failed_notification_is_retried_with_backoff(
     harness: Harness, clock: SetClock, receiver: WebhookReceiver, status: int
@@ -377,6 +378,7 @@ async def events_after(
 Step = Callable[[Harness], Awaitable[None]]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("reject", [reject_request, reject_further_branch])
 @pytest.mark.parametrize("outage", [crash, stop, register_unreachable_address, lose_fixed_url])
 async def test_metrics_and_webhook_report_a_participant_after_one_rejection(

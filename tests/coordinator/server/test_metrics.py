@@ -286,6 +286,7 @@ async def test_readyz_reports_starting_serving_and_stopping() -> None:
     await http.stop()
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_idle_http_connections_do_not_block_healthz_or_grpc(tmp_path: Path) -> None:
     process = await asyncio.to_thread(
@@ -313,6 +314,7 @@ async def test_idle_http_connections_do_not_block_healthz_or_grpc(tmp_path: Path
     assert await asyncio.to_thread(process.stop) == 0
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_coordinator_raises_soft_limit_of_open_files(tmp_path: Path) -> None:
     command = 'ulimit -Sn 256; ulimit -Hn; exec trypact serve "$@"'

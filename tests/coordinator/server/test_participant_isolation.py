@@ -92,6 +92,7 @@ async def test_failing_confirm_does_not_defer_new_transactions() -> None:
             assert not [entry for entry in settled.timeline if entry.answer is AnswerKind.RETRY]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("call_stream", [True, False])
 async def test_participant_is_unresponsive_when_no_reply_can_be_decoded(
     harness: Harness, call_stream: bool

@@ -168,6 +168,7 @@ async def test_stream_ends_with_its_status_when_readiness_ends_during_a_write(
                 await stream.read()
 
 
+@pytest.mark.soak
 async def test_heartbeats_move_to_another_coordinator_behind_one_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -220,6 +220,7 @@ async def test_call_is_unknown_when_participant_dies(
     assert answer.failure in (Failure.UNREACHABLE, Failure.NO_ANSWER)
 
 
+@pytest.mark.one_case
 @pytest.mark.long
 async def test_silent_connection_is_replaced(
     transport: GrpcTransport, participant: ScriptedParticipant

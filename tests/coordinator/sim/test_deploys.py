@@ -59,6 +59,7 @@ async def crashed_canary(site: Site) -> str:
     return "old"
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", soak_except([1, 3], 1))
 @pytest.mark.parametrize("deploy", [rolling_deploy, rollback, stop_and_start, crashed_canary])
 def test_deploy_loses_no_transaction_and_no_message(
@@ -99,6 +100,7 @@ def test_deploy_loses_no_transaction_and_no_message(
     run(scenario, coordinators)
 
 
+@pytest.mark.one_case
 @on_one_and_three
 @pytest.mark.parametrize("successor", ["old-1", "new-1"], ids=["same_address", "new_address"])
 @pytest.mark.parametrize("end", [Site.stop, Site.crash])
@@ -121,6 +123,7 @@ def test_short_gap_between_instances_loses_no_transaction(
     run(scenario, coordinators)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", soak_except([1, 3], 1))
 @pytest.mark.parametrize("second", [Site.stop, Site.crash])
 @pytest.mark.parametrize("first", [Site.stop, Site.crash])
@@ -180,6 +183,7 @@ def test_restart_loses_no_message_when_a_crashed_canary_has_not_lapsed(
     run(scenario, coordinators)
 
 
+@pytest.mark.one_case
 @on_one_and_three
 @pytest.mark.parametrize("end", [Site.stop, Site.crash])
 def test_messages_wait_while_the_only_new_instance_restarts_beside_an_old_one(
@@ -201,6 +205,7 @@ def test_messages_wait_while_the_only_new_instance_restarts_beside_an_old_one(
     run(scenario, coordinators)
 
 
+@pytest.mark.one_case
 @on_one_and_three
 @pytest.mark.parametrize("is_in_place", [False, True], ids=["new_name", "same_name"])
 def test_messages_wait_during_the_rollback_of_a_topic_until_an_operator_ends_it(

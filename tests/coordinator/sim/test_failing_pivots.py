@@ -10,6 +10,7 @@ from tests.coordinator.sim.simulation import run_seed
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "seeds",
     [range(1, 3), pytest.param(range(3, 300), marks=pytest.mark.soak)],

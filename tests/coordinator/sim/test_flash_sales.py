@@ -53,6 +53,7 @@ class Shop:
         return self._calls
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("has_tenants", [False, True])
 def test_sold_out_order_costs_one_call_until_the_stock_is_refilled(has_tenants: bool) -> None:
     shop = Shop(has_tenants=has_tenants)
@@ -107,6 +108,7 @@ def test_coordinator_forgets_the_refusals_of_a_removed_action(removed: str) -> N
     run(scenario, shop.answer)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "seeds",
     [range(1, 16), pytest.param(range(16, 150), marks=pytest.mark.soak)],

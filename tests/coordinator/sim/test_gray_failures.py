@@ -218,6 +218,7 @@ def test_coordinators_keep_their_work_when_none_can_write():
         assert run.problems == ["", "", ""]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "gates",
     [lambda run: [run.table], lambda run: [process.database for process in run.processes]],
@@ -244,6 +245,7 @@ class SlowDisk(Gate):
         self._journal.commit_s = 0
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("commit_s", [0.1, 0.25, 1.0])
 def test_coordinators_stay_ready_when_all_commits_are_slow(count: int, commit_s: float):

@@ -33,6 +33,7 @@ def assert_decided(lab: Lab, count: int = 1) -> None:
     assert lab.decisions("unpaid") == {Decision.CANCEL: count}
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "declared", [pytest.param(10, marks=pytest.mark.soak), 0], ids=["declared", "only paused"]
 )

@@ -132,6 +132,7 @@ async def is_down() -> Answer:
     return Unknown("connection refused", Failure.DATABASE_UNAVAILABLE)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("capacity", "variant"),
     [

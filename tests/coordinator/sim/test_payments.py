@@ -13,6 +13,7 @@ from tests.coordinator.sim.simulation import run_seed
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "seeds",
     [range(1, 16), pytest.param(range(16, 300), marks=pytest.mark.soak)],

@@ -65,6 +65,7 @@ async def test_call_counts_as_the_requests_of_its_action(lab: Lab) -> None:
     assert lab.sent[-1][0] - lab.sent[0][0] > 9.5
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", [1, 2])
 @pytest.mark.parametrize(
     "branch", [REFUND, replace(PAY, after=(), pivot=True)], ids=["message", "pivot"]
@@ -79,6 +80,7 @@ def test_choice_of_a_database_is_free(branch: BranchSpec, coordinators: int) -> 
     run_lab(scenario, coordinators=coordinators)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("coordinators", "per_second", "count"),
     [(3, 8, 20), (3, 200, 80), pytest.param(8, 8, 100, marks=pytest.mark.soak)],
@@ -120,6 +122,7 @@ async def test_buyer_waits_less_than_two_seconds_beside_bursts_at_all_coordinato
     assert (lab.rejected, lab.turned_away) == (0, {})
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", [1, 2])
 def test_buyers_do_not_starve_calls_with_several_requests(coordinators: int) -> None:
     async def scenario(lab: Lab) -> None:
@@ -174,6 +177,7 @@ async def test_calls_continue_after_the_clock_of_the_journal_was_set_back(lab: L
 # ---------------------------------------------------------------- operators
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", [1, 2])
 def test_pause_covers_queued_calls_and_outlasts_a_restart_and_a_deploy(coordinators: int) -> None:
     async def scenario(lab: Lab) -> None:

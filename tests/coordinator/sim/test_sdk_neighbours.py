@@ -135,6 +135,7 @@ async def relay_waits(
     return [arrived_at.get(id_, FOR_EVER_S) - at for id_, at in written]
 
 
+@pytest.mark.one_case
 @busy_and_idle
 @pytest.mark.parametrize(
     "neighbour",
@@ -298,6 +299,7 @@ async def pay(env: StandaloneEnvironment, action: str, seconds: float, tenant: s
     return now() - began_at
 
 
+@pytest.mark.one_case
 @busy_and_idle
 @pytest.mark.parametrize("seconds", [FOR_EVER_S, 1.5, 0.4], ids=["hung", "slow", "overloaded"])
 @pytest.mark.parametrize("healthy", ["action", "confirm", "tenant"])

@@ -34,6 +34,7 @@ class Provider:
         return Ok()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("mean_s", soak_except([0.01, 0.5, 1.5, 3, 4], 1.5))
 @pytest.mark.parametrize(
     ("rate", "burst", "slow_share"),
@@ -58,6 +59,7 @@ def test_only_slow_calls_are_late_from_a_cold_start(
     assert max(late) < SLOW_S + 0.1
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("mean_s", "stalls_at"),
     [
@@ -126,6 +128,7 @@ def test_former_rate_returns_within_15_s_after_repeated_stalls(mean_s: float) ->
     assert {each.outcome for each in payments.since(105)} == {"CONFIRM"}
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("workers", "seconds"),
     [

@@ -81,6 +81,7 @@ async def fails() -> Answer:
     return Unknown("?", Failure.HANDLER_FAILED)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("struggle", "memory"), [(postpones, 20_000), (fails, 20_000), (hangs, 20_000), (hangs, 100)]
 )

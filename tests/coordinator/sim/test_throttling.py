@@ -69,6 +69,7 @@ BACKLOGS: dict[str, Start] = {
 }
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("backlog", "allowed"),
     [
@@ -100,6 +101,7 @@ def test_backlog_cancels_no_order_and_leaves_nothing_stuck(backlog: str, allowed
     run(scenario, provider, SETTINGS)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("answer", "delay_max_s"), [(Retry(1_000, "locked"), 0.1), (TOO_MANY, 2)], ids=["plain", "429"]
 )
@@ -122,6 +124,7 @@ def test_rejections_for_one_customer_hardly_delay_others(answer: Retry, delay_ma
     assert max(provider.done_at[xid] - at for xid, at in began.items()) < delay_max_s
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("rejected", ["tries", "polls", "cancels"])
 def test_rejections_for_some_customers_delay_no_other_buyer(rejected: str) -> None:
     provider = Provider()

@@ -189,6 +189,7 @@ def test_no_try_is_rejected_when_only_one_coordinator_reaches_the_instance(reach
     run(scenario)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("address", "closed_s", "busy_s"),
     [("localhost:1", 4, 0), ("localhost:1", 10, 6), ("bank:1", 12, 0), ("http://localhost", 12, 0)],

@@ -106,6 +106,7 @@ PARTIAL_FAULTS: dict[str, Fault] = {
 }
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("every_s", [1, 26], ids=["busy", "idle"])
 @pytest.mark.parametrize("fault", PARTIAL_FAULTS)
 def test_url_is_not_down_after_a_short_or_partial_fault(

@@ -165,6 +165,7 @@ async def test_http_client_pays_once_for_each_call_through_redirects_and_logins(
     assert world.bank.account == (100 - len(paying), 0)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("paths", "error", "message"),
     [

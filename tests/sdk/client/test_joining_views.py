@@ -78,6 +78,7 @@ async def test_joining_view_is_confirmed_only_when_it_has_succeeded(
     assert world.bank.account == (free - 5, 0)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("framework", [in_fastapi])
 async def test_joining_view_confirms_nothing_when_the_request_fails_around_it(
     world: World, caller: Caller

@@ -103,6 +103,7 @@ async def test_run_after_confirm_gets_the_results_and_calls_no_participant(
     assert world.bank.account == (65, 0)
 
 
+@pytest.mark.one_case
 async def test_run_with_other_content_raises_xid_conflict_after_confirm(
     world: World, client: trypact.Client, initiator: Initiator
 ) -> None:
@@ -128,6 +129,7 @@ async def test_run_with_other_content_raises_xid_conflict_after_confirm(
     assert world.bank.account == (65, 0)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("steps", [("sorry", 30), ("sorry", 30, 6), (30, 5)])
 async def test_run_confirms_nothing_that_an_earlier_run_has_left(
     world: World, client: trypact.Client, initiator: Initiator, steps: tuple[Step, ...]
@@ -156,6 +158,7 @@ async def test_run_does_not_roll_back_when_its_first_request_is_rejected(
     assert world.bank.account == (70, 0)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("last", "raised"),
     [
@@ -233,6 +236,7 @@ async def test_exception_of_a_run_after_confirm_leaves_the_outcome_confirmed(
     assert world.bank.account == (70, 0)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("last", "raised", "status"),
     [(5, errors.AlreadyConfirmed, 410), (500, errors.BranchRefused, 409)],
@@ -276,6 +280,7 @@ with trypact.SyncClient(sys.argv[1]) as client, client.transaction("order", xid=
 """
 
 
+@pytest.mark.one_case
 @pytest.mark.processes
 async def test_run_continues_after_the_initiator_was_killed(
     world: World, initiator: Initiator
@@ -301,6 +306,7 @@ async def test_concurrent_runs_move_the_money_once(
     assert world.bank.account == (65, 0)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("error", [KeyError("price"), asyncio.CancelledError()], ids=repr)
 async def test_concurrent_runs_are_all_cancelled_when_one_fails(
     world: World, client: trypact.Client, initiator: Initiator, error: BaseException
@@ -329,6 +335,7 @@ async def test_parallel_tries_of_one_verb_have_the_same_ids_in_each_run(
     assert world.bank.account == (94, 0)
 
 
+@pytest.mark.one_case
 async def test_attempt_rises_only_after_a_cancel(
     world: World, client: trypact.Client, initiator: Initiator
 ) -> None:
@@ -432,6 +439,7 @@ async def test_joined_calls_of_concurrent_and_later_runs_add_their_branches_once
 OTHER_CALLS: list[list[list[int]]] = [[[31, 5], [1]], [[30], [1]], [[], [1]], [[30, 5]]]
 
 
+@pytest.mark.one_case
 async def test_run_with_other_joined_branches_raises_xid_conflict_after_confirm(
     world: World, client: trypact.Client, sell: Sell
 ) -> None:
@@ -443,6 +451,7 @@ async def test_run_with_other_joined_branches_raises_xid_conflict_after_confirm(
     assert world.bank.account == (64, 0)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("calls", OTHER_CALLS, ids=str)
 async def test_run_confirms_no_joined_branch_that_an_earlier_run_has_left(
     world: World, client: trypact.Client, sell: Sell, calls: list[list[int]]
@@ -458,6 +467,7 @@ async def test_run_confirms_no_joined_branch_that_an_earlier_run_has_left(
     assert world.bank.account == (100, 0)
 
 
+@pytest.mark.one_case
 async def test_joined_refusal_is_repeated_in_the_same_call(
     client: trypact.Client, sell: Sell
 ) -> None:
@@ -468,6 +478,7 @@ async def test_joined_refusal_is_repeated_in_the_same_call(
         await closed(client)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", ["ReserveAllItemsOfTheOrder", "ReserveItems"])
 async def test_commit_covers_deeply_nested_calls(
     world: World, client: trypact.Client, name: str
@@ -574,6 +585,7 @@ async def test_run_confirms_no_nested_call_that_an_earlier_run_has_left(
     assert world.bank.account == (100, 0)
 
 
+@pytest.mark.one_case
 async def test_call_stays_ended_after_a_restart(
     world: World, client: trypact.Client, sell: Sell
 ) -> None:

@@ -163,6 +163,7 @@ async def test_request_without_a_reply_ends_at_its_timeout_or_with_its_client() 
         await waiting
 
 
+@pytest.mark.one_case
 @pytest.mark.processes
 @pytest.mark.parametrize("situation", ["blocked_loop", "preloaded", "forking", "gevent", "at_exit"])
 async def test_process_places_orders_and_exits_with_an_open_stream(

@@ -268,6 +268,7 @@ def test_scoped_session_of_caller_is_unchanged_by_handler(engine: sa.Engine, sco
     assert (free(engine), scoped(), list(own.new)) == (8, own, [ink])
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("end", ["rollback", "close", "reset", "remove"])
 @pytest.mark.parametrize("flushes", [False, True])
 def test_handler_can_only_refuse_after_discarding_writes(
@@ -428,6 +429,7 @@ async def test_fence_rejects_forgotten_await_of_scoped_session(engine: sa.Engine
         await answer_async(shop_of(scoped, handler, AsyncSqlAlchemyFence), TRY)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("end", ["in_transaction", "flush", "commit", "close"])
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_fence_rejects_each_attempt_that_changes_another_session(

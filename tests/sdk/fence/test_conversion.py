@@ -91,6 +91,7 @@ def test_call_converts_each_row_and_can_be_repeated(engine, fence):
     assert run_call(fence, TRY, must_not_run) == Ok(b"null")
 
 
+@pytest.mark.one_case
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("engine", "resume"),
@@ -131,6 +132,7 @@ def test_script_converts_each_row(engine, fence):
     assert describe(engine) == created
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("engine", ["sqlite", "postgres"], indirect=True)
 def test_conversion_of_a_large_table_leaves_only_unread_reasons(engine, fence, monkeypatch):
     monkeypatch.setattr(conversion, "TIDIED_ROWS", 1)

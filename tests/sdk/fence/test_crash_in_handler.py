@@ -18,6 +18,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("operation", ["try", "confirm", "cancel"])
 def test_crash_before_commit_leaves_no_fence_row(shop: Shop, operation: str) -> None:
     if operation != "try":

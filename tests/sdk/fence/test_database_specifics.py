@@ -156,6 +156,7 @@ def test_postgres_fence_raises_unavailable_when_pool_is_exhausted(
     shop.close()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "shop",
     [pytest.param((name, INDIVIDUALLY), id=name) for name in ("postgresql", "psycopg", "asyncpg")],

@@ -179,6 +179,7 @@ def individually(*stores: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("shop", cases, indirect=True)
 
 
+@pytest.mark.one_case
 @individually("sqlite", "mariadb", "mysql", *MONGODB[:2])
 @pytest.mark.parametrize(
     ("tried", "operation", "status"),

@@ -63,6 +63,7 @@ def freeze(shop: Shop) -> Callable[..., bytes]:
     return handler
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", FENCES)
 @pytest.mark.parametrize("work", ["try", "confirm", "completer"])
 def test_frozen_handler_loses_its_locks_at_the_deadline(
@@ -83,6 +84,7 @@ def test_frozen_handler_loses_its_locks_at_the_deadline(
     assert (shop.status, shop.stock) == (status, (10, 0, 0))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ENGINES)
 def test_frozen_consumer_loses_its_locks_at_the_deadline(
     shop: Shop, freeze: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -101,6 +103,7 @@ def test_frozen_consumer_loses_its_locks_at_the_deadline(
     assert shop.stock == (10, 0, 0)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ENGINES)
 def test_frozen_relay_loses_its_locks_early_and_gets_more_time_when_it_was_only_late(
     shop: Shop, freeze: Any, name: str, monkeypatch: pytest.MonkeyPatch
@@ -177,6 +180,7 @@ def test_fence_shortens_the_keepalives_for_its_own_transaction_only(
     shop.close()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["postgresql"])
 def test_completer_and_consumer_limit_their_waits_for_locks(shop: Shop) -> None:
     inbox, limits = Inbox("shop"), []
@@ -209,6 +213,7 @@ def test_pipeline_leaves_the_idle_timer_running(postgres_address: str) -> None:
         other.execute(f"SET lock_timeout = '{SECONDS_MAX}s'; SELECT pg_advisory_xact_lock(2)")
 
 
+@pytest.mark.soak
 def test_pipeline_of_psycopg_keeps_the_locks_of_a_frozen_client(postgres_address: str) -> None:
     """This is the reason for trypact's own pipeline, which can go if psycopg's becomes safe."""
     is_locked = "SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = 3 AND granted"

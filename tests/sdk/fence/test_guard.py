@@ -137,6 +137,7 @@ def test_guard_fails_when_backend_of_django_hides_an_error_in_its_commit(runner:
     runner.assert_recovers()
 
 
+@pytest.mark.one_case
 @on(tuple(name for name in LOCKING if "sqlite" not in name))
 def test_guard_accepts_fallback_after_timeout_of_optional_query(runner: Runner) -> None:
     if runner.store in POSTGRES:

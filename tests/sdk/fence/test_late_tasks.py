@@ -221,6 +221,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.one_case
 @on(ASYNC)
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("scope", [asyncio.current_task, REQUEST_ID.get], ids=["task", "request"])

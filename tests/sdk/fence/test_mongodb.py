@@ -411,6 +411,7 @@ async def test_participant_confirms_64_orders_of_one_item_and_passes_conformance
     observer.client.close()
 
 
+@pytest.mark.soak
 async def test_reconcile_replays_the_order_that_a_restore_has_removed(
     mongodb_server: ReplicaSet, coordinator: str
 ) -> None:

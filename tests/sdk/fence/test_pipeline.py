@@ -45,6 +45,7 @@ def test_pipeline_begins_with_the_settings_of_the_connection(connection: Connect
     assert connection.execute("TABLE number").fetchall() == []
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("position", range(9))
 def test_statement_stays_usable_when_a_pipeline_fails_around_its_preparation(
     connection: Connection, position: int

@@ -149,6 +149,7 @@ async def test_async_fence_writes_each_effect_once_behind_a_pooler(
     assert_written_once(postgres_url)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("make_fence", [sqlalchemy_fence, psycopg_fence])
 @pytest.mark.parametrize(
     "setting",

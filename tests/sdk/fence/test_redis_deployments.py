@@ -179,6 +179,7 @@ def servers(kind: type[Replicated], fault: str) -> Iterator[Replicated]:
     servers.remove()
 
 
+@pytest.mark.one_case
 @pytest.mark.redis
 @pytest.mark.parametrize("kind", [RedisSentinel, RedisCluster])
 @pytest.mark.parametrize(
@@ -273,6 +274,7 @@ async def test_redis_requests_succeed_only_when_replicated_even_if_repeated(
         client.flushall()
 
 
+@pytest.mark.soak
 async def test_redis_cluster_loses_and_repeats_nothing_when_slot_moves(
     cluster: RedisCluster,
 ) -> None:
@@ -331,6 +333,7 @@ def test_redis_cluster_inspection_misses_no_row_and_no_deletion(
         assert (page.rows, page.cleaned_until_us) == ([], clock.us - 300_000_000)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL], ids=["hangs", "is down"])
 async def test_redis_cluster_serves_other_nodes_while_one_fails(
     cluster: RedisCluster, fault: signal.Signals
@@ -372,6 +375,7 @@ async def test_redis_cluster_serves_other_nodes_while_one_fails(
         await deliver(publisher, Message(FIRST))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("use", ["watch", "read", "write", "script", "caught"])
 @pytest.mark.parametrize("other", ["{f}", f"{{{SECOND}}}"], ids=["same node", "other node"])
 def test_redis_cluster_fence_rejects_key_in_another_slot(

@@ -96,6 +96,7 @@ async def test_fence_and_publisher_continue_when_the_server_has_become_durable(s
             assert await publisher.publish([Message("paid")]) == [Delivered()]
 
 
+@pytest.mark.soak
 async def test_server_that_loads_its_append_only_file_is_an_outage(start):
     # Loading takes 100 s, during which the server answers a command after each key.
     slow = {"key-load-delay": "10000", "loading-process-events-interval-bytes": "1024"}
@@ -130,6 +131,7 @@ async def test_participant_does_not_start_on_a_server_without_an_append_only_fil
             await stock.serve(coordinator="127.0.0.1:1").start()
 
 
+@pytest.mark.soak
 async def test_fence_and_publisher_check_each_node_of_a_cluster(redis_cluster, request):
     evicting = redis_cluster.servers[1]
     configure = partial(evicting.call, "CONFIG", "SET", "maxmemory-policy")

@@ -71,6 +71,7 @@ def wait_for_links(primary, links):
     wait_for_redis(lambda: f"connected_slaves:{links}" in primary.call("INFO", "replication"))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("name", ["primary", "sentinel", "cluster"])
 async def test_primary_with_a_replica_needs_the_declaration(request, name, protocol):
@@ -86,6 +87,7 @@ async def test_primary_with_a_replica_needs_the_declaration(request, name, proto
         await writers(replicas=1).check_success()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("is_disconnected", [False, True])
 async def test_replica_that_attaches_later_stops_the_next_write(start, is_disconnected):
     primary = start()
@@ -108,9 +110,8 @@ async def test_replica_that_attaches_later_stops_the_next_write(start, is_discon
             fence.complete(pipeline, "pending", "b", "try")
 
 
-@pytest.mark.parametrize(
-    "kind", [RedisSentinel, pytest.param(RedisCluster, marks=pytest.mark.soak)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", [RedisSentinel, RedisCluster])
 async def test_replica_that_only_a_sentinel_or_a_cluster_knows_needs_the_declaration(start, kind):
     servers = start(kind)
     servers.wait_until_replica_is_known()
@@ -146,6 +147,7 @@ def add_and_remove_replica(start, primary):
     primary.call("CONFIG", "SET", "repl-backlog-ttl", "3600")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("has_had_replica", [False, True])
 async def test_backup_is_not_taken_for_a_replica(start, tmp_path, has_had_replica):
     primary = start()
@@ -163,6 +165,7 @@ async def test_backup_is_not_taken_for_a_replica(start, tmp_path, has_had_replic
         await writers().check_success()
 
 
+@pytest.mark.soak
 async def test_replica_that_follows_a_backup_stops_the_next_write(start, tmp_path):
     primary = start()
     async with connected(primary) as writers:

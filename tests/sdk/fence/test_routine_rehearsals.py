@@ -74,6 +74,7 @@ async def atomicity(
     return report.results[0]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("kind", Kind)
 async def test_routines_pass_the_atomicity_case(session: Session, kind: Kind) -> None:
     result = await atomicity(session, lambda operation: session.execute(EFFECT, operation), kind)
@@ -118,6 +119,7 @@ async def test_conformance_fails_when_the_participant_ignores_rehearsals(session
     assert "`trypact fence sql`" in result.message
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "outcome",
     [("ok", None), ("ok_until", None, None), ("pending",), ("refuse", "no"), ("fail", "no")],

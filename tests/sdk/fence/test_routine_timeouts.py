@@ -54,6 +54,7 @@ def url(postgres_server: PostgresServer) -> Iterator[str]:
         yield url
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("own", [("0", "0"), ("1d", "1d"), SHORTER], ids=str)
 @pytest.mark.parametrize("case", CALLS)
 def test_routine_lowers_the_timeouts_but_never_raises_them(

@@ -137,6 +137,7 @@ def test_pre_ping_ends_at_the_deadline(database: Database, source: str) -> None:
         engine.connect().close()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("source", ["engine", "sessionmaker", "relay"])
 @pytest.mark.parametrize("name", ["psycopg, async", "asyncpg", "mariadb+asyncmy"])
 async def test_async_pre_ping_ends_at_the_deadline(
@@ -159,6 +160,7 @@ async def test_async_pre_ping_ends_at_the_deadline(
     await greenlet_spawn(check)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["postgresql"])
 def test_ping_of_postgresql_engine_ends_at_the_deadline(
     database: Database, monkeypatch: pytest.MonkeyPatch
@@ -169,6 +171,7 @@ def test_ping_of_postgresql_engine_ends_at_the_deadline(
         database.check_recovery(partial(run_try, fences.SqlAlchemyFence(engine)))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("listened", ["connect", "reset"])
 @pytest.mark.parametrize("name", ["postgresql", "mariadb"])
 def test_listener_of_the_pool_ends_at_the_deadline(database: Database, listened: str) -> None:
@@ -193,6 +196,7 @@ def test_listener_of_the_pool_ends_at_the_deadline(database: Database, listened:
     engine.dispose()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("has_drain", [True, False], ids=["current", "psycopg_pool 3.2"])
 @pytest.mark.parametrize("name", ["psycopg pool"])
 def test_check_of_a_psycopg_pool_ends_at_the_deadline(
@@ -225,6 +229,7 @@ def django_connection(url: URL, **options: object) -> Iterator[Any]:
         del connections.databases[alias]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["django postgresql"])
 def test_health_check_of_a_django_pool_ends_at_the_deadline(database: Database) -> None:
     options = {**ADVISED_POOL, "timeout": SECONDS_MAX}
@@ -233,6 +238,7 @@ def test_health_check_of_a_django_pool_ends_at_the_deadline(database: Database) 
         database.check_recovery(partial(run_try, fences.DjangoFence(connection.alias)))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("has_failed", [False, True], ids=["idle", "after an error"])
 @pytest.mark.parametrize("name", ["django postgresql", "django mariadb"])
 def test_health_check_of_django_ends_at_the_deadline(database: Database, has_failed: bool) -> None:
@@ -243,6 +249,7 @@ def test_health_check_of_django_ends_at_the_deadline(database: Database, has_fai
         database.check_recovery(work)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["django mariadb"])
 def test_wait_of_django_for_the_greeting_ends_at_the_deadline(database: Database) -> None:
     with django_connection(database.url) as connection:
@@ -292,6 +299,7 @@ def test_socket_timeout_of_mongodb_ends_the_wait(mongodb_server: ReplicaSet) -> 
             proxy.close_connections()
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.parametrize("front", ["grpc", "http"])
 @pytest.mark.parametrize("name", ["postgresql"])
@@ -328,6 +336,7 @@ async def test_ping_fails_while_all_workers_wait_for_silent_connections(
     engine.dispose()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["postgresql"])
 async def test_health_of_the_service_is_not_serving_while_the_database_is_silent(
     database: Database,

@@ -50,6 +50,7 @@ def sleeping(statement: str) -> Any:
     return handler
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["mariadb", "mysql"])
 def test_slow_statement_of_a_handler_outlasts_the_connect_timeout(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
@@ -107,6 +108,7 @@ def test_call_timeout_extends_the_deadline(
     assert isinstance(shop.run("try", handler, timeout_ms=5_000), Ok)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["postgresql", "asyncpg", "django postgresql", "mariadb", "mysql"])
 def test_fence_waits_for_a_lock_on_its_whole_table_until_the_deadline(
     shop: Shop, name: str, monkeypatch: pytest.MonkeyPatch

@@ -32,6 +32,7 @@ def test_fence_rolls_back_refused_try_and_stores_refusal(shop: Shop) -> None:
     assert shop.stock == (10, 0, 0)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("operation", ["try", "confirm", "cancel"])
 @pytest.mark.parametrize("error", [RuntimeError("a bug"), RetryLater(2.0)], ids=["bug", "later"])
 def test_fence_rolls_back_own_row_after_exception(

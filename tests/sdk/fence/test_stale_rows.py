@@ -329,6 +329,7 @@ def test_result_that_is_read_late_is_not_taken_for_locked(bank: Bank) -> None:
     assert (bank.run(handler), bank.value()) == (Ok(), 89)
 
 
+@pytest.mark.one_case
 @on(ALL)
 @pytest.mark.parametrize("lock", ["no lock", "early unlock", "another row after the load"])
 def test_hot_row_needs_at_most_two_runs_for_each_call(bank: Bank, lock: str) -> None:

@@ -38,7 +38,7 @@ from tests.support.servers.process import free_address, start_coordinator
 from tests.support.servers.proxy import Cut, Proxy
 from tests.support.waiting import SECONDS_MAX, last_for, until, until_settled
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+pytestmark = [pytest.mark.soak, pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
 TRANSFERS, CLIENTS, ACCOUNTS, MONEY = 5_000, 64, 500, 1_000_000
 # Each instance gets a lost COMMIT, a lost reply to a COMMIT, and a SIGKILL in each round.
@@ -175,7 +175,6 @@ def coordinator(tmp_path: Path, processes: None) -> Iterator[tuple[str, str]]:
     process.kill()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("server", ["postgres", "mysql"])
 @pytest.mark.parametrize(
     "library",

@@ -176,6 +176,7 @@ def lose_next_commit_reply(shop: Shop) -> None:
     shop.to_database.next_cut = Cut.REPLY
 
 
+@pytest.mark.one_case
 async def test_checkout_stores_exactly_the_paid_orders(shop: Shop) -> None:
     """The scenarios share one test, because the processes take longer to start than they run."""
     await duplicate_after_success(shop)
@@ -195,6 +196,7 @@ async def test_checkout_stores_exactly_the_paid_orders(shop: Shop) -> None:
     await shop.check()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("shop", [GO, TYPESCRIPT], indirect=True)
 async def test_database_check_replaces_a_silently_lost_connection(shop: Shop) -> None:
     shop.to_database.abandon_connections()

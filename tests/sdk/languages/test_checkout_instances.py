@@ -23,11 +23,11 @@ from tests.support.language_services import TOOL_SECONDS_MAX
 from tests.support.servers.process import free_address, free_port
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+pytestmark = [pytest.mark.soak, pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 LANGUAGES = [
     pytest.param("go", marks=pytest.mark.go),
-    pytest.param("typescript", marks=[pytest.mark.node, pytest.mark.soak]),
-    pytest.param("spring", marks=[pytest.mark.maven, pytest.mark.soak]),
+    pytest.param("typescript", marks=pytest.mark.node),
+    pytest.param("spring", marks=pytest.mark.maven),
 ]
 
 
@@ -172,7 +172,6 @@ async def advertise_another_server(shop: SecureShop) -> None:
     assert not any(requests)
 
 
-@pytest.mark.soak
 async def test_checkout_with_tls_trusts_no_other_certificate(
     shop: SecureShop, tmp_path: Path
 ) -> None:

@@ -27,6 +27,7 @@ JEST = pytest.param("Jest", marks=pytest.mark.node, id="jest")
 GO_TEST = pytest.param("`go test`", marks=pytest.mark.go, id="go")
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
 @pytest.mark.parametrize("runner", [JEST, GO_TEST])
 def test_example_checkout_passes_its_tests(
@@ -78,6 +79,7 @@ def test_guide_shows_only_code_of_the_examples(runner: str) -> None:
     assert [text for text in shown if " ".join(text.split()) not in code] == []
 
 
+@pytest.mark.soak
 @pytest.mark.node
 @pytest.mark.processes
 @pytest.mark.timeout(TOOL_SECONDS_MAX)

@@ -238,6 +238,7 @@ async def kill_in_turn(
         await asyncio.gather(writers, events.start(victim))
 
 
+@pytest.mark.soak
 @pytest.mark.go
 @pytest.mark.maven
 @pytest.mark.node

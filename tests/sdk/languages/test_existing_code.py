@@ -104,6 +104,7 @@ STEPS = (
 )
 
 
+@pytest.mark.one_case
 @each_library
 def test_tenant_recipe_changes_only_the_rows_of_its_tenant(service: Service) -> None:
     goods = Goods(service, "shop.reserve")
@@ -120,6 +121,7 @@ def test_tenant_recipe_changes_only_the_rows_of_its_tenant(service: Service) -> 
     assert bare.rows() == [(9, 1), (9, 1)]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("library", [GO, JAVA])
 def test_tenant_recipe_separates_the_calls_of_a_batch(service: Service) -> None:
     def runs_in_batches() -> bool:
@@ -154,6 +156,7 @@ def take_during_another_sale(service: Service, name: str) -> tuple[dict[str, Any
         return answer.result(), run(f"SELECT free FROM item WHERE sku = '{sku}'")[0][0]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("library", [JAVA, TYPESCRIPT])
 def test_version_column_needs_a_row_lock_only_with_typeorm(service: Service, library: str) -> None:
     # After JPA's conflict the handler runs again, and TypeORM overwrites the other sale.
@@ -186,6 +189,7 @@ def messages(result: cli.Result, status: str) -> dict[str, str]:
     }
 
 
+@pytest.mark.one_case
 @each_library
 async def test_conformance_passes_a_local_pivot_that_consumes_a_cart(service: Service) -> None:
     result = await conformance(service, "order.save")
@@ -224,6 +228,7 @@ async def test_conformance_fails_a_local_pivot_outside_the_fence(service: Servic
     assert (result.code, messages(result, "failed")["atomicity"]) == (1, OUTSIDE_THE_FENCE)
 
 
+@pytest.mark.one_case
 @each_library
 @pytest.mark.parametrize("kind", soak_except(["saga", "tcc"], "tcc"))
 async def test_conformance_names_the_kind_of_a_local_pivot(service: Service, kind: str) -> None:

@@ -32,7 +32,7 @@ from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.proxy_thread import ProxyThread
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+pytestmark = [pytest.mark.soak, pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
 OK = {"ok": None}
 UNAVAILABLE = {"error": "database_unavailable"}
@@ -54,8 +54,8 @@ ONLY_ON_POSTGRESQL = {"pgx", "sqlc", "drizzle_no_listeners", "kysely_no_listener
 IGNORES_ERRORS = {"pgx", "sql"}
 LIBRARIES = [
     pytest.param("go", marks=pytest.mark.go),
-    pytest.param("java", marks=[pytest.mark.maven, pytest.mark.soak]),
-    pytest.param("typescript", marks=[pytest.mark.node, pytest.mark.soak]),
+    pytest.param("java", marks=pytest.mark.maven),
+    pytest.param("typescript", marks=pytest.mark.node),
 ]
 # PgBouncer in transaction mode has no prepared statements.
 BEHIND_PGBOUNCER = {"go": "?default_query_exec_mode=exec", "java": "?prepareThreshold=0"}
@@ -309,7 +309,6 @@ def test_each_data_layer_leaves_a_former_primary(
     check_library(library, server, coordinator_url)
 
 
-@pytest.mark.soak
 @pytest.mark.postgres
 @pytest.mark.pgbouncer
 @pytest.mark.parametrize("library", LIBRARIES)

@@ -18,7 +18,7 @@ from tests.support.servers.process import BIN
 from tests.support.servers.programs import require
 from tests.support.tutorials import check_commands
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+pytestmark = [pytest.mark.soak, pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 GUIDE = sections("docs/how-to/deploy.md")
 TYPESCRIPT = sections("sdk/typescript/README.md")
 LOCKED_INSTALL = {"npm": "npm ci", "pnpm": "pnpm install --frozen-lockfile"}
@@ -84,7 +84,6 @@ def for_manager(manager: str, commands: str) -> str:
     return commands.replace("npm install", "pnpm add") if manager == "pnpm" else commands
 
 
-@pytest.mark.soak
 @pytest.mark.node
 # NestJS 11 compiles with `nodenext`, and NestJS 10 with `commonjs`, whose resolution is `node10`.
 @pytest.mark.parametrize(("manager", "module"), [("npm", "nodenext"), ("pnpm", "commonjs")])
@@ -110,7 +109,6 @@ def test_commonjs_project_builds_elsewhere_and_passes_the_jest_test(
 
 
 @pytest.mark.node
-@pytest.mark.soak
 @pytest.mark.parametrize("manager", LOCKED_INSTALL)
 def test_new_nestjs_project_builds_elsewhere_and_passes_the_jest_test(
     manager: str, node_project: Project
@@ -142,7 +140,6 @@ def test_go_project_builds_elsewhere(project: Project) -> None:
 
 
 @pytest.mark.maven
-@pytest.mark.soak
 def test_maven_project_builds_elsewhere(project: Project, tmp_path: Path) -> None:
     wallet.build()  # Two runs of Maven must not download the same files at once.
     # This local repository shares all groups except trypact's.
@@ -168,7 +165,6 @@ def test_maven_project_builds_elsewhere(project: Project, tmp_path: Path) -> Non
     project.run(f"mvn -B {plugin}:copy-dependencies\njavac -cp 'target/dependency/*' Main.java")
 
 
-@pytest.mark.soak
 def test_python_project_builds_elsewhere(project: Project, tmp_path: Path) -> None:
     commands, _ = GUIDE["Libraries in Docker and CI builds"]
     project.add_to_path(tmp_path / "venv" / "bin")
@@ -182,7 +178,6 @@ def test_python_project_builds_elsewhere(project: Project, tmp_path: Path) -> No
 
 
 @pytest.mark.curl
-@pytest.mark.soak
 def test_coordinator_installs_without_other_extras(project: Project, tmp_path: Path) -> None:
     [command] = GUIDE["Installation"]
     tools, programs = tmp_path / "tools", tmp_path / "bin"

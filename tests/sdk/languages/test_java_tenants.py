@@ -85,6 +85,7 @@ def test_jdbc_call_runs_only_when_it_names_a_known_database(bank: JavaTenants) -
     assert (bank.effects("a"), bank.effects("b")) == ([], ["routed try"])
 
 
+@pytest.mark.soak
 async def test_spring_router_reaches_the_tenant_of_the_call_or_fails(bank: JavaTenants) -> None:
     async def logged(pattern: str) -> None:
         await until(lambda: re.search(pattern, bank.service.process.output))

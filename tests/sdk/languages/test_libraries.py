@@ -102,6 +102,7 @@ def test_go_code_passes_gofmt_and_vet() -> None:
         go(module, "vet", "-race", "./...")
 
 
+@pytest.mark.soak
 @pytest.mark.go
 @pytest.mark.go_linters
 @pytest.mark.timeout(TOOL_SECONDS_MAX)

@@ -22,14 +22,13 @@ BLOCKED = (
 WAITERS = [f"waiter-{number}" for number in range(4)]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize(
     ("library", "route", "name"),
     [
-        pytest.param(
-            "go", "gorm-transaction", "shop.reserve", marks=[pytest.mark.go, pytest.mark.soak]
-        ),
-        pytest.param("java", "jpa", "shop.reserve", marks=[pytest.mark.maven, pytest.mark.soak]),
+        pytest.param("go", "gorm-transaction", "shop.reserve", marks=pytest.mark.go),
+        pytest.param("java", "jpa", "shop.reserve", marks=pytest.mark.maven),
         pytest.param("typescript", "prisma", "prisma.reserve", marks=pytest.mark.node),
     ],
 )

@@ -40,6 +40,7 @@ async def wallet_at(service: Service, route: str) -> AsyncIterator[Wallet]:
         await target.close()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("library", "server"),
     [
@@ -66,6 +67,7 @@ async def test_early_unlock_fails_conformance_and_both_repairs_book_every_debit(
             await mistaken.check_fails_conformance()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize(
     ("library", "route"),

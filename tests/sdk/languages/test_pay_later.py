@@ -571,6 +571,7 @@ async def stale_polls_of_a_frozen_instance(shop: Shop) -> None:
 # ---------------------------------------------------------------- the tests
 
 
+@pytest.mark.one_case
 @pytest.mark.curl
 @pytest.mark.nginx
 @pytest.mark.parametrize(("language", "database"), SHOPS)

@@ -15,6 +15,7 @@ from tests.support.language_services import TOOL_SECONDS_MAX
 from tests.support.waiting import SECONDS_MAX, last_for, until
 
 pytestmark = [
+    pytest.mark.soak,
     pytest.mark.timeout(TOOL_SECONDS_MAX),
     pytest.mark.processes,
     pytest.mark.go,
@@ -122,7 +123,6 @@ async def cluster(request: pytest.FixtureRequest, postgres_url: str) -> AsyncIte
         yield site
 
 
-@pytest.mark.soak
 async def test_declared_rate_avoids_each_429_in_bursts_at_three_coordinators(cluster: Site) -> None:
     async def send_bursts(language: str) -> None:
         for name, count in (("concert", 90), ("small", 6), ("late", 30)):
@@ -145,7 +145,6 @@ async def test_declared_rate_avoids_each_429_in_bursts_at_three_coordinators(clu
     assert await cluster.count_stuck_branches() == 0
 
 
-@pytest.mark.soak
 async def test_pause_outlasts_a_kill_and_a_deadline_without_cancelling_a_paid_order(
     cluster: Site,
 ) -> None:
@@ -181,7 +180,6 @@ async def test_pause_outlasts_a_kill_and_a_deadline_without_cancelling_a_paid_or
     assert await cluster.count_stuck_branches() == 0
 
 
-@pytest.mark.soak
 async def test_undeclared_rate_leaves_no_message_stuck_and_cancels_no_order(cluster: Site) -> None:
     async def attack(language: str) -> None:
         orders = await send_burst(cluster, language, "notify", "backlog", 200)

@@ -12,7 +12,7 @@ from tests.support.language_services import TOOL_SECONDS_MAX, install_fence
 from tests.support.pages import Block, sections
 from tests.support.tutorials import check_commands
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.soak, pytest.mark.processes]
 
 QUICK_JVM = " ".join(wallet.QUICK_JVM)
 # The first block of each section builds the example.
@@ -20,7 +20,6 @@ _, *THREE_LANGUAGES = sections("examples/README.md")["One transaction in three l
 _, *SPRING = sections("examples/README.md")["Shop in Spring"]
 
 
-@pytest.mark.soak
 @pytest.mark.go
 @pytest.mark.mariadb  # for the client `mysql`
 @pytest.mark.maven
@@ -38,7 +37,6 @@ def test_transfer_in_three_languages_prints_shown_output(
 @pytest.mark.maven
 @pytest.mark.curl
 @pytest.mark.timeout(900)
-@pytest.mark.soak
 def test_spring_shop_prints_shown_output(mysql_url: str, tmp_path: Path, processes: None) -> None:
     wallet.shop_command()
     maven = {name: os.environ[name] for name in ("JAVA_HOME", "MAVEN_OPTS") if name in os.environ}
@@ -67,7 +65,6 @@ def test_spring_checkout_passes_its_junit_tests(
 @pytest.mark.maven
 @pytest.mark.curl
 @pytest.mark.timeout(900)
-@pytest.mark.soak
 def test_spring_shop_drops_the_transaction_and_keeps_its_timeout_when_redirected(
     mysql_url: str, tmp_path: Path, processes: None
 ) -> None:

@@ -120,6 +120,7 @@ def check(url: str, participants: dict[str, Any], cases: list[Case], operations:
     assert not wrong, "\n".join(wrong)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("codec", ["dataclass", "msgspec", "pydantic", "protobuf"])
 @pytest.mark.parametrize("server", SERVERS)
 def test_cancel_stores_each_value_of_a_result_unless_its_try_has_failed(

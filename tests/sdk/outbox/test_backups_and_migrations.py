@@ -55,6 +55,7 @@ def backup(shop: OutboxDatabase) -> Iterator[None]:
         yield
 
 
+@pytest.mark.soak
 @on_postgresql
 async def test_relay_polls_few_pages_while_a_backup_keeps_old_rows(shop: OutboxDatabase) -> None:
     with backup(shop):
@@ -74,6 +75,7 @@ async def test_relay_polls_few_pages_while_a_backup_keeps_old_rows(shop: OutboxD
     assert shop.state("order.paid") is State.DELIVERED
 
 
+@pytest.mark.soak
 @on_postgresql
 @pytest.mark.parametrize("table", ["outbox", "inbox"])
 async def test_purge_reads_few_pages_while_a_backup_keeps_deleted_rows(
@@ -168,6 +170,7 @@ def migration(shop: OutboxDatabase, table: Table) -> Iterator[None]:
             connection.invalidate()
 
 
+@pytest.mark.soak
 @on_servers
 async def test_relay_stops_waiting_for_a_lock_on_its_whole_table(shop: OutboxDatabase) -> None:
     shop.order("order.paid")
@@ -177,6 +180,7 @@ async def test_relay_stops_waiting_for_a_lock_on_its_whole_table(shop: OutboxDat
     assert await shop.relay().drain() == 1
 
 
+@pytest.mark.soak
 @on_servers
 async def test_consumer_keeps_its_message_while_its_whole_table_is_locked(
     shop: OutboxDatabase, inbox: Inbox, monkeypatch: pytest.MonkeyPatch

@@ -159,6 +159,7 @@ def long_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "OUTAGE_DELAY_MAX_S", 3600.0)
 
 
+@pytest.mark.one_case
 @pytest.mark.usefixtures("long_backoff")
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_relay_backs_off_from_a_bad_topic_and_publishes_the_others(
@@ -178,6 +179,7 @@ async def test_relay_backs_off_from_a_bad_topic_and_publishes_the_others(
     assert len(logged) == (fault != "hangs")
 
 
+@pytest.mark.one_case
 @pytest.mark.usefixtures("long_backoff")
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
@@ -195,6 +197,7 @@ async def test_relay_publishes_a_topic_beside_one_bad_message(
         publisher.repaired.set()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
 async def test_relay_resumes_a_topic_after_its_repair(shop: OutboxDatabase, fault: str) -> None:

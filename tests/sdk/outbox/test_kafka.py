@@ -182,6 +182,7 @@ async def test_cancelled_subscription_commits_and_leaves_its_group(topic: Topic)
     )
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "group",
     [{}, {"partition.assignment.strategy": "cooperative-sticky"}],
@@ -219,6 +220,7 @@ async def test_rebalances_keep_unacknowledged_messages(topic: Topic, group: dict
         assert in_order == sorted(in_order)
 
 
+@pytest.mark.soak
 async def test_each_effect_happens_once_when_a_handler_outlasts_the_poll_interval(
     topic: Topic, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -249,6 +251,7 @@ async def test_each_effect_happens_once_when_a_handler_outlasts_the_poll_interva
     assert "Application maximum poll interval (3000ms) exceeded" in caplog.text
 
 
+@pytest.mark.soak
 async def test_publisher_and_subscription_find_a_topic_that_is_created_later(
     topic: Topic, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -287,6 +290,7 @@ async def test_publisher_waits_only_for_its_own_messages(topic: Topic) -> None:
         each.cancel()
 
 
+@pytest.mark.soak
 async def test_publisher_logs_the_cause_of_an_outage(caplog: pytest.LogCaptureFixture) -> None:
     publisher = KafkaPublisher({"bootstrap.servers": free_address()}, timeout=0.1)
     (result,) = await publisher.publish([Message(TOPIC)])

@@ -155,6 +155,7 @@ async def test_relays_abort_no_transaction_of_concurrent_writers(
     assert "database error" not in caplog.text
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("shop", ["mysql"], indirect=True)
 async def test_relay_reports_binary_log_of_statements(shop: OutboxDatabase) -> None:
     options = {"init_command": "SET binlog_format = STATEMENT"}

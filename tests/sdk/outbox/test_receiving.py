@@ -359,6 +359,7 @@ async def test_rabbitmq_subscription_returns_unacknowledged_messages_to_the_queu
     assert left is None
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
@@ -451,6 +452,7 @@ def test_messaging_packages_export_documented_names(package: str) -> None:
         module.nothing  # noqa: B018
 
 
+@pytest.mark.one_case
 async def test_consumer_moves_a_backlog_into_the_database_once(
     client: Redis, prefix: str, tmp_path: Path
 ) -> None:

@@ -58,6 +58,7 @@ async def scrape(address: str) -> dict[str, float]:
     }
 
 
+@pytest.mark.soak
 async def test_relay_with_tls_and_a_token_outlasts_outages_and_stops_at_sigterm(
     shop: OutboxDatabase, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,6 +107,7 @@ async def test_relay_with_tls_and_a_token_outlasts_outages_and_stops_at_sigterm(
         assert "Traceback" not in relay.output
 
 
+@pytest.mark.soak
 async def test_relay_serves_the_gauges_of_its_outbox(shop: OutboxDatabase) -> None:
     publish(shop, "a", 1)
     publish(shop, "b", 2, topic="order.payed")

@@ -68,6 +68,7 @@ async def test_participant_rejects_call_without_its_call_key(
         assert not connection.exec_driver_sql("SELECT * FROM trypact_fence WHERE xid <> ''").all()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("method", METHODS)
 async def test_participant_checks_the_call_key_before_it_decodes(world: World, method: str) -> None:
     async with grpc.aio.insecure_channel(endpoint_of(world)) as channel:

@@ -512,6 +512,7 @@ class Deployment:
         return await self.client.put(f"/{xid}?until=settled", content=body)
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_instances_serve_with_tls_and_a_token_and_finish_calls_at_sigterm(
     postgres_url: str, tmp_path: Path

@@ -81,6 +81,7 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Coordinators]:
         yield Coordinators(first, second, stack)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("shares_endpoint", [False, True])
 @pytest.mark.parametrize("stopping", [0, 1])
 async def test_process_stays_live_when_another_one_with_its_name_stops(

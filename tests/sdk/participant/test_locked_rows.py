@@ -108,13 +108,14 @@ class LockableAccounts:
             await self.async_engine.dispose()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("form", "front"),
     [
         ("statement", "grpc"),
-        pytest.param("plain", "http", marks=pytest.mark.soak),
-        pytest.param("batch", "http", marks=pytest.mark.soak),
-        pytest.param("async", "grpc", marks=pytest.mark.soak),
+        ("plain", "http"),
+        ("batch", "http"),
+        ("async", "grpc"),
     ],
 )
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])

@@ -56,6 +56,7 @@ class HangingParticipant:
             self.participant.tcc(verb, call_timeout=4 * SECONDS_MAX)(type(verb, (), handlers))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("form", ["sync", "async"])
 @pytest.mark.parametrize("front", ["grpc", "http"])
 async def test_participant_serves_other_handlers_while_a_try_occupies_all_workers(
@@ -91,6 +92,7 @@ async def test_participant_serves_other_handlers_while_a_try_occupies_all_worker
     await async_engine.dispose()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("form", ["sync", "async"])
 async def test_client_executes_transactions_while_it_retries_rejected_ones(
     form: str, tmp_path: Path

@@ -464,6 +464,7 @@ async def test_registration_warns_on_both_sides_when_endpoint_is_unreachable(
     assert [entry["endpoint"] for entry in entries] == [advertised]
 
 
+@pytest.mark.soak
 @pytest.mark.long
 async def test_order_is_rejected_until_the_registered_address_first_responds(
     world: World, participant: trypact.Participant, scripted: Scripted

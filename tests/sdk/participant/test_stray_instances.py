@@ -66,6 +66,7 @@ async def learned(site: Deployment) -> None:
     await until(lambda: site.server.coordinator._journal.objects.all(KnownFence))
 
 
+@pytest.mark.one_case
 async def test_stray_instance_gets_no_call_when_it_registers_before_any_traffic(
     banks: Banks, tmp_path: Path
 ) -> None:
@@ -81,6 +82,7 @@ async def test_stray_instance_gets_no_call_when_it_registers_before_any_traffic(
     assert f"not {healthy.fence.identity()}, as supplied by the instance healthy at " in ping.out
 
 
+@pytest.mark.one_case
 async def test_dev_coordinator_accepts_a_new_fence_only_when_the_old_one_is_unused(
     banks: Banks, tmp_path: Path
 ) -> None:
@@ -150,6 +152,7 @@ async def test_dev_coordinator_stores_no_order_in_the_database_of_a_second_devel
     assert stored == ["ann", "ann"]
 
 
+@pytest.mark.one_case
 async def test_url_supplies_its_fence_when_it_is_served_after_its_registration(
     banks: Banks, tmp_path: Path
 ) -> None:

@@ -126,6 +126,7 @@ async def bank(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         bank.released.set()
 
 
+@pytest.mark.one_case
 async def test_cancel_reaches_the_database_of_its_try_when_the_function_changes(
     bank: TenantAccounts,
 ) -> None:
@@ -141,6 +142,7 @@ async def test_cancel_reaches_the_database_of_its_try_when_the_function_changes(
     assert "bank.debit in b" in (await bank.site.command("tx show x")).out
 
 
+@pytest.mark.one_case
 async def test_unknown_tenant_is_refused_until_it_is_added(bank: TenantAccounts) -> None:
     with pytest.raises(trypact.TransactionFailed, match=r"UNKNOWN_DATABASE.*named 'c'"):
         await bank.debit("c")
@@ -154,6 +156,7 @@ async def test_unknown_tenant_is_refused_until_it_is_added(bank: TenantAccounts)
     await bank.site.command("reconcile")
 
 
+@pytest.mark.one_case
 async def test_second_name_of_a_database_is_rejected_until_it_is_accepted(
     bank: TenantAccounts,
 ) -> None:
@@ -193,6 +196,7 @@ def test_fence_creates_its_table_in_a_translated_schema(postgres_url: str) -> No
     assert execute(url, "SELECT count(*) FROM acme.trypact_fence") == 0
 
 
+@pytest.mark.one_case
 async def test_copy_of_a_database_gets_an_id_of_its_own(bank: TenantAccounts) -> None:
     await bank.debit("a")
     bank.execute("a", f"VACUUM INTO '{bank.folder}/c.db'")
@@ -204,6 +208,7 @@ async def test_copy_of_a_database_gets_an_id_of_its_own(bank: TenantAccounts) ->
     assert bank.free("a", "c") == [990, 980]
 
 
+@pytest.mark.one_case
 async def test_databases_that_hang_do_not_stop_the_others(bank: TenantAccounts) -> None:
     bank.add("c")
     hung = asyncio.gather(*(bank.debit(name, "hang") for name in "aaabbb"))
@@ -216,6 +221,7 @@ async def test_databases_that_hang_do_not_stop_the_others(bank: TenantAccounts) 
     assert bank.free("a", "b", "c") == [970, 970, 900]
 
 
+@pytest.mark.one_case
 async def test_reconcile_repairs_one_database_while_another_fails(
     bank: TenantAccounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,6 +240,7 @@ async def test_reconcile_repairs_one_database_while_another_fails(
     assert bank.free("a", "b") == [990, 990]
 
 
+@pytest.mark.one_case
 async def test_completer_writes_in_the_given_database(bank: TenantAccounts) -> None:
     debit = asyncio.create_task(bank.debit("b", "pending", xid="x"))
     await until(lambda: bank.shows("x", "PENDING"))
@@ -298,7 +305,7 @@ def test_participant_rejects_invalid_databases(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("tenants", [8, pytest.param(50, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("tenants", [8, 50])
 async def test_guide_serves_tenants_on_few_connections_and_restores_one(
     tmp_path: Path, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch, tenants: int
 ) -> None:

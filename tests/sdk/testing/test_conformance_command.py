@@ -157,6 +157,7 @@ async def test_conformance_command_exits_1_when_the_address_is_unreachable(tmp_p
     assert "start the participant" in ran.error
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("action", "kind", "payload", "why"),
     [
@@ -194,6 +195,7 @@ async def test_conformance_command_names_a_failing_probe(address: str) -> None:
     assert "oh no" in ran.error
 
 
+@pytest.mark.soak
 async def test_conformance_command_runs_crash_cases_with_a_restart_command(
     tmp_path: Path,
 ) -> None:

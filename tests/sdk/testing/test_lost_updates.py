@@ -271,6 +271,7 @@ async def test_served_counter_needs_no_waiver_for_empty_operations_or_sqlite(
     assert statuses[empty] is CaseStatus.NOT_APPLICABLE
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("front", ["grpc", "http"])
 @pytest.mark.parametrize(
     ("failures", "failed", "unwaived"),

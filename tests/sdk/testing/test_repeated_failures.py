@@ -66,6 +66,7 @@ def test_testing_kit_stops_after_a_few_equal_failures(
     assert len(str(raised.value).splitlines()) < 40
 
 
+@pytest.mark.soak
 @pytest.mark.long
 async def test_conformance_stops_after_a_few_equal_errors(warehouse: Warehouse) -> None:
     ship = Ship(warehouse, KeyError("truck"))

@@ -82,6 +82,7 @@ ACTIONS = [
 ]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("action", ACTIONS, ids=str)
 async def test_shop_participant_passes_every_conformance_case(
     action: ActionCase, tmp_path: Path

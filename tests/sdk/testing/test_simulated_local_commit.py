@@ -168,6 +168,7 @@ async def test_simulation_finds_a_planted_bug(
         await simulate(tmp_path, range(40))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "moment", ["after-begin", "before-pivot", "after-pivot", "before-decision", "after-decision"]
 )

@@ -107,6 +107,7 @@ def test_simulation_finds_a_broken_fence_and_its_seed_reproduces_it(
     assert str(again.value) == str(raised.value)
 
 
+@pytest.mark.soak
 def test_simulation_passes_with_sqlalchemy_fences(tmp_path: Path) -> None:
     numbers = count()
     made: list[Warehouse] = []

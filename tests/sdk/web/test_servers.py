@@ -198,6 +198,7 @@ async def test_worker_serves_its_own_branches_from_its_first_request_to_its_last
     assert "does not serve" not in server.output
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", soak_except(DEVELOPMENT, "flask-run", "runserver-noreload"))
 async def test_development_server_registers_one_instance_without_a_request(
     shop: Shop, name: str
@@ -217,7 +218,8 @@ async def test_development_server_registers_one_instance_without_a_request(
     assert "does not serve" not in server.output
 
 
-@pytest.mark.parametrize("app", soak_except([f"--preload {FLASK}", DJANGO], f"--preload {FLASK}"))
+@pytest.mark.soak
+@pytest.mark.parametrize("app", [f"--preload {FLASK}", DJANGO])
 async def test_reload_loses_no_order_with_tls_and_a_range_of_ports(
     site: Site, shop: Shop, app: str
 ) -> None:

@@ -80,6 +80,7 @@ def wechat_response(sandbox: PaymentSandbox, charset: str) -> tuple[dict[str, st
     return {"Wechatpay-Timestamp": str(int(now)), "Wechatpay-Signature": sign}, body
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("label", ["", "; charset=GBK", "; charset=utf-8"])
 @pytest.mark.parametrize(
     ("gateway", "charset"), [("alipay", "GBK"), ("alipay", "utf-8"), ("wechat", "utf-8")]

@@ -30,6 +30,7 @@ JOBS: dict[str, Callable[[Engine], Coroutine[None, None, None]]] = {
 }
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", JOBS)
 def test_job_continues_after_an_unexpected_exception(
     name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

@@ -154,6 +154,7 @@ async def test_sample_types_are_sold_and_settled(market: Market) -> None:
     assert await market.settle() == ["COMPLETED", "COMPLETED", "COMPLETED", "PAID"]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "actions",
     [

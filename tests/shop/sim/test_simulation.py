@@ -21,6 +21,7 @@ def test_shop_keeps_its_invariants_under_random_faults(simulated: Simulator, see
     simulated.run(seed)
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 def test_seed_has_the_same_trace_in_another_process() -> None:
     # Not in this process: threads of earlier tests may use its random generator.

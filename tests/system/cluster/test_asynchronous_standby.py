@@ -16,6 +16,7 @@ pytestmark = pytest.mark.postgres
 WARNING = "can lose decisions"
 
 
+@pytest.mark.soak
 async def test_log_command_and_console_warn_until_a_standby_is_synchronous() -> None:
     with ExitStack() as stack:
         # The coordinator overrides the server's `synchronous_commit`.

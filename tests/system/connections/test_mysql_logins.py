@@ -38,6 +38,7 @@ async def test_journal_logs_in(url_of) -> None:
     assert term.epoch == 1
 
 
+@pytest.mark.soak
 def test_sample_shop_logs_in(url_of) -> None:
     engine = open_database(url_of("hunter @/ä€"), MetaData())
     with engine.connect() as connection:
@@ -45,6 +46,7 @@ def test_sample_shop_logs_in(url_of) -> None:
     engine.dispose()
 
 
+@pytest.mark.soak
 def test_commands_of_the_outbox_log_in(url_of) -> None:
     engine = engine_of(url_of("hunter @/ä€"))
     with engine.connect() as connection:

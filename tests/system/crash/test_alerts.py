@@ -52,6 +52,7 @@ async def execute_until_stuck(address: str, endpoint: str, reason: str) -> None:
             pass
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_restart_after_a_crash_repeats_no_notification(tmp_path: Path) -> None:
     journal = f"sqlite:///{tmp_path}/journal.db"

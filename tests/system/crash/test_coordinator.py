@@ -106,6 +106,7 @@ async def test_refused_transaction_is_undone_after_a_coordinator_crash(
     assert account.effects_of(xid) == sorted([*undone, ("kept#1", "deliver")])
 
 
+@pytest.mark.soak
 async def test_delayed_message_is_delivered_after_a_coordinator_crash(
     coordinators: Coordinators, tmp_path: Path
 ) -> None:
@@ -225,6 +226,7 @@ async def test_second_coordinator_on_an_sqlite_journal_fails_to_start(
     assert outcome.confirmed
 
 
+@pytest.mark.soak
 async def test_large_interactive_transaction_continues_after_a_coordinator_crash(
     coordinators: Coordinators, tmp_path: Path
 ) -> None:

@@ -85,6 +85,7 @@ async def service(coordinators: Coordinators, tmp_path: Path) -> Service:
     return await asyncio.to_thread(Service, tmp_path, coordinators.address)
 
 
+@pytest.mark.one_case
 @ONLY_SQLITE
 @WHILE_CALLED
 async def test_joined_branch_is_cancelled_when_its_call_fails(
@@ -105,6 +106,7 @@ async def test_joined_branch_is_cancelled_when_its_call_fails(
     assert account.effects_of(xid) == done
 
 
+@pytest.mark.one_case
 @ONLY_SQLITE
 @WHILE_CALLED
 async def test_joined_call_runs_once_when_repeated_with_its_call_id(
@@ -128,6 +130,7 @@ async def test_joined_call_runs_once_when_repeated_with_its_call_id(
     assert account.effects_of(xid) == [("first/take", "confirm"), ("first/take", "try")]
 
 
+@pytest.mark.one_case
 @ONLY_SQLITE
 @pytest.mark.parametrize("crash_at", ["confirm", "after confirm"])
 async def test_joined_branch_is_confirmed_once_when_its_service_crashes(
@@ -164,6 +167,7 @@ async def test_joined_branch_is_cancelled_when_the_initiator_is_killed(
     assert account.effects_of(xid) == [("Take/take", "cancel"), ("Take/take", "try")]
 
 
+@pytest.mark.one_case
 @WITHOUT_PIVOT
 async def test_joined_transaction_confirms_after_a_coordinator_crash(
     failpoint: Failpoint, coordinators: Coordinators, tmp_path: Path

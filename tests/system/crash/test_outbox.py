@@ -60,6 +60,7 @@ def counts(database: str, broker: str) -> tuple[int, list[tuple[str, int]], int]
     return orders, found, int(entries)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("point", PRODUCER_POINTS)
 def test_outbox_delivers_each_committed_message_once_after_a_crash(
     point: str, database: str, broker: str
@@ -74,6 +75,7 @@ def test_outbox_delivers_each_committed_message_once_after_a_crash(
         assert counts(database, broker) == (1, [("DELIVERED", 1)], 1)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("point", CONSUMER_POINTS)
 def test_inbox_applies_effects_once_when_the_consumer_is_killed(
     point: str, database: str, broker: str

@@ -33,6 +33,7 @@ def start_participant(database: Path, coordinator: str, listen: str) -> ServerPr
     return process
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("journal", ["sqlite"], indirect=True)
 @pytest.mark.parametrize(
     "crash_at",
@@ -70,6 +71,7 @@ async def test_confirmed_transaction_is_atomic_after_a_participant_crash(
     ]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("journal", ["sqlite"], indirect=True)
 @pytest.mark.parametrize("crash_at", ["cancel", "after cancel"])
 async def test_cancelled_transaction_is_undone_once_after_a_participant_crash(

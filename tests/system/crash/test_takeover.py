@@ -44,6 +44,7 @@ async def group(postgres_url: str) -> AsyncIterator[Group]:
         await asyncio.to_thread(process.kill)
 
 
+@pytest.mark.soak
 async def test_transaction_of_killed_coordinator_is_completed(group: Group, tmp_path: Path) -> None:
     account, xid = Account(tmp_path / "account.db"), new_xid()
     first = await group.start(Failpoint.AFTER_DECISION.value)

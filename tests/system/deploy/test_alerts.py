@@ -343,6 +343,7 @@ def test_no_alert_fires_for_healthy_coordinator(tmp_path: Path) -> None:
     assert run_promtool_test(tmp_path, {}, {}) == ""
 
 
+@pytest.mark.one_case
 @pytest.mark.promtool
 @pytest.mark.parametrize(
     "changes",
@@ -375,6 +376,7 @@ def test_alert_fires_when_the_cancel_of_an_expired_order_does_not_finish(tmp_pat
     assert run_promtool_test(tmp_path, {CANCELLING_AGE: "0+0x19 1800+10x70"}, fires) == ""
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", FAULTS)
 @pytest.mark.promtool
 def test_alert_fires_only_for_its_own_fault(tmp_path: Path, name: str) -> None:

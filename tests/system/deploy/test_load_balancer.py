@@ -146,6 +146,7 @@ async def heartbeats_find_a_frozen_coordinator(site: Site, folder: Path) -> None
     await site.order("frozen")
 
 
+@pytest.mark.soak
 async def test_orders_succeed_while_a_coordinator_is_killed_or_frozen(
     site: Site, tmp_path: Path
 ) -> None:

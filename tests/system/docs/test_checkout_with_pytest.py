@@ -12,6 +12,7 @@ from tests.support.tutorials import check_commands
 *CODE, COMMANDS, _ = sections("docs/how-to/test-your-participant.md")["pytest"]
 
 
+@pytest.mark.soak
 def test_payment_example_passes_its_tests(postgres_url, tmp_path, processes):
     (tmp_path / "sdk").symlink_to(ROOT / "sdk")
     # The repository's settings for pytest must not apply to the example.

@@ -8,7 +8,6 @@ from functools import partial
 import pytest
 from trypact import Client, TransactionCancelled, tcc
 
-from tests.support.marks import soak_except
 from tests.support.pages import sections
 from tests.support.sandbox import SHOWN, Sandbox
 from tests.support.servers import sql
@@ -79,7 +78,8 @@ async def confirmed_of(address: str, transfers: list[tuple[str, ...]]) -> list[t
         return [one for one in transfers if await is_confirmed(client, *one)]
 
 
-@pytest.mark.parametrize("rounds", soak_except([1, 5], 1))
+@pytest.mark.soak
+@pytest.mark.parametrize("rounds", [1, 5])
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
 def test_transfer_stays_exact_while_each_process_is_killed(
     sandbox: Sandbox, request: pytest.FixtureRequest, database: str, rounds: int

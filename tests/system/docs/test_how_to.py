@@ -31,6 +31,7 @@ pytestmark = pytest.mark.long
 REGISTERED = "is registered with the coordinator"
 
 
+@pytest.mark.soak
 async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None:
     page = sections("docs/how-to/client.md")
     sandbox.start_coordinator()
@@ -54,6 +55,7 @@ async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None
     assert "".join(map(sandbox.run, book.text.splitlines())) == booked.text
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
 async def test_approval_example_prints_the_shown_output(
     sandbox: Sandbox, database: str, request: pytest.FixtureRequest
@@ -83,6 +85,7 @@ async def test_approval_example_prints_the_shown_output(
     assert await ada + await bob == approved.text
 
 
+@pytest.mark.soak
 def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: str) -> None:
     page = sections("docs/how-to/high-availability.md")
     (start,), (workers,), (list_, shown) = (

@@ -170,6 +170,7 @@ def project(tmp_path: Path, postgres_url: str) -> Iterator[Project]:
         yield Project(tmp_path / "project", postgres_url, stack)
 
 
+@pytest.mark.soak
 def test_checkout_survives_a_kill_of_its_only_worker_at_each_step(project: Project) -> None:
     project.serve("--workers=1")
     concurrent = [project.basket() for _ in range(3)]
@@ -215,6 +216,7 @@ def test_checkout_pays_once_when_it_is_late_repeated_or_refused(project: Project
         list(customers.map(stall, range(STEPS)))
 
 
+@pytest.mark.soak
 def test_tools_of_the_project_need_no_secret_and_no_coordinator(project: Project) -> None:
     unreachable = json.dumps(database_settings(make_url(project.url).set(port=1)))
     project.run("django", "check", DATABASE=unreachable)

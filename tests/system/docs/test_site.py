@@ -27,6 +27,7 @@ def build(repository: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("path", "text", "complaint"),
     [

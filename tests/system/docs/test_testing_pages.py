@@ -8,7 +8,7 @@ import pytest
 from tests.support.pages import Block, sections
 from tests.support.sandbox import Sandbox
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.soak, pytest.mark.processes]
 
 CONFORMANCE_PAGE = "docs/how-to/test-your-participant.md"
 
@@ -34,7 +34,7 @@ def test_conformance_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> 
     run_as_shown(sandbox, page["Inject faults in Python"])
 
 
-@pytest.mark.parametrize("is_locked", [True, pytest.param(False, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("is_locked", [True, False])
 def test_conformance_page_checks_overselling(
     sandbox: Sandbox, postgres_url: str, is_locked: bool
 ) -> None:
@@ -49,7 +49,6 @@ def test_conformance_page_checks_overselling(
     assert ("1 passed in" if is_locked else "failed  overselling") in ran.stdout
 
 
-@pytest.mark.soak
 def test_conformance_page_shows_the_output_of_its_simulation(sandbox: Sandbox) -> None:
     page = sections(CONFORMANCE_PAGE)
     sandbox.save(page["Conformance in pytest"])

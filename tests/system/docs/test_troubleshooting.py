@@ -22,6 +22,7 @@ def command_for(symptom: str) -> str:
     return command.text
 
 
+@pytest.mark.soak
 @pytest.mark.curl
 @pytest.mark.sqlite3
 @pytest.mark.timeout(300)

@@ -9,7 +9,7 @@ from tests.support.pages import Block, sections
 from tests.support.repository import ROOT
 from tests.support.tutorials import check_commands
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.soak, pytest.mark.processes]
 
 # Starlette warns about the httpx of this repository; the example installs httpx2.
 WITH_HTTPX = {"PYTEST_ADDOPTS": "-W 'ignore:Using `httpx`'"}
@@ -48,7 +48,6 @@ def test_tea_shop_prints_shown_output_on_sqlite(tmp_path: Path) -> None:
 @pytest.mark.sqlite3
 @pytest.mark.processes
 @pytest.mark.timeout(600)
-@pytest.mark.soak
 def test_tea_shop_prints_shown_output_with_tls_and_a_reload(
     postgres_url: str, tmp_path: Path
 ) -> None:

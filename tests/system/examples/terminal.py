@@ -20,14 +20,25 @@ KAFKA_SHOWN = "127.0.0.1:9092"
 RABBITMQ_SHOWN = "amqp://127.0.0.1:5672"
 POSTGRES_SHOWN = "postgresql://postgres@127.0.0.1:5432/shop"
 STARTED = r"[Rr]unning on http://\S+:(\d+)|is registered with the coordinator"
-# These programs repeat outbox_nats.py with other brokers.
-REPETITIONS = {"outbox_kafka.py", "outbox_rabbitmq.py", "outbox_redis.py"}
+# Each commit runs one program of each kind, and `make soak` runs the others.
+SAMPLE = {
+    "fastapi_app.py",
+    "fence_django.py",
+    "interactive.py",
+    "joining_http.py",
+    "mixed.py",
+    "outbox_messages.py",
+    "pending.py",
+    "sync.py",
+    "tcc.py",
+    "testing_a_participant.py",
+}
 
 
 def program_case(program: str) -> object:
     """Return a program as a parameter, with its tier and the servers that only it needs."""
     markers = [name for name in ("kafka", "mongodb") if name in program]
-    if program in REPETITIONS:
+    if program not in SAMPLE:
         markers.append("soak")
     return pytest.param(program, marks=[getattr(pytest.mark, name) for name in markers])
 

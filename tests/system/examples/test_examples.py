@@ -17,6 +17,7 @@ def test_example_prints_the_output_in_its_docstring(program: str, terminal: Term
     terminal.check(documented_session(program))
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 def test_participant_testing_example_runs_twice_in_one_folder(tmp_path: Path) -> None:
     program = "testing_a_participant.py"

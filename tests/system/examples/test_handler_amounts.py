@@ -139,6 +139,7 @@ def amounts_not_refused(example: Example, folder: Path) -> list[str]:
     ]
 
 
+@pytest.mark.one_case
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "example", EXAMPLES, ids=lambda one: f"{one.page} {one.program} {one.verb}".strip()

@@ -366,6 +366,7 @@ def events_of_other_programs(checkout: Checkout) -> None:
 # ---------------------------------------------------------------- the tests
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("case", ENDINGS, ids=lambda case: case.__name__)
 def test_stripe_example_ends_the_order(case: Callable[[Checkout], None], tmp_path: Path) -> None:
     with checkout_in(tmp_path) as checkout:

@@ -112,6 +112,7 @@ def accessible_to_others(folder: Path) -> list[str]:
     return [path.name for path in found if not path.is_symlink() and mode_of(path) & 0o077]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "writer",
     [

@@ -151,6 +151,7 @@ async def test_console_theme_leads_to_the_first_page_when_its_target_is_foreign(
     assert (response.status_code, response.headers["location"]) == (303, "/console/")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("requests_max", REQUESTS_MAX)
 async def test_sandbox_survives_hostile_values(requests_max: int) -> None:
     sandbox = PaymentSandbox(httpx.ASGITransport(Starlette()))

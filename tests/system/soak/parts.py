@@ -72,6 +72,16 @@ PYTEST_PARTS = {
     # Each test runs several web workers under load.
     "embedded-tests": PytestPart(["tests/sdk/embedded"], workers=1),
     "language-tests": PytestPart(["tests/sdk/languages"]),
+    "java-tests": PytestPart(
+        [
+            "tests/sdk/languages/test_dubbo.py",
+            "tests/sdk/languages/test_java.py",
+            "tests/sdk/languages/test_java_install.py",
+            "tests/sdk/languages/test_java_observations.py",
+            "tests/sdk/languages/test_java_tenants.py",
+            "tests/sdk/languages/test_tutorial.py",
+        ]
+    ),
     "ability-tests": PytestPart(["tests/sdk/languages/abilities"]),
     "shop-tests": PytestPart(["tests/shop"]),
     "storefront-tests": PytestPart(

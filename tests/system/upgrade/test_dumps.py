@@ -267,6 +267,7 @@ async def test_each_stored_fact_keeps_its_effect_after_the_upgrade(
         await finish_work_with_facts(server, services)
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.parametrize("database", ["sqlite", *SQL_SERVERS])
 @pytest.mark.parametrize("version", [FIRST_FORMAT])
@@ -336,6 +337,7 @@ async def test_coordinator_serves_unconverted_rows_and_converts_the_finished_one
     assert (await maintenance.verify(urls.journal)).problems == ()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("database", ["sqlite", *SQL_SERVERS])
 @pytest.mark.parametrize("version", [LAST_EARLIER_FORMAT])
 async def test_commands_need_the_migration_but_not_the_converted_rows(

@@ -81,6 +81,7 @@ async def test_pruning_keeps_the_xid_and_the_decision_of_an_unreadable_row(journ
     await opened.close()
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_coordinator_rejects_only_the_unreadable_transactions(journal: str) -> None:
     await create_rows(journal)

@@ -31,11 +31,12 @@ verified: set[str] = set()
 
 
 def ability[TestT: Callable[..., Any]](
-    name: str, *, on_mysql: bool = False
+    name: str, *, on_mysql: bool = False, is_essential: bool = False
 ) -> Callable[[TestT], TestT]:
     """Run a scenario for each column of the table that has the ability, on PostgreSQL.
 
-    With `on_mysql`, the libraries also run it on MariaDB, and all columns on MySQL.
+    With `on_mysql`, the libraries also run it on MariaDB, and all columns on MySQL. Each commit
+    runs the scenario for one column, or for all columns if it `is_essential`.
     """
     verified.add(name)
     columns = [column for column, has_it in TABLE[name].items() if has_it]
@@ -43,8 +44,9 @@ def ability[TestT: Callable[..., Any]](
     if on_mysql:
         cases += [(column, "mariadb") for column in columns if column in TOOLS]
         cases += [(column, "mysql") for column in columns]
+    marks = [] if is_essential else [pytest.mark.one_case]
     parameters = [
-        pytest.param(case, id="-".join(case).replace(", ", "-"), marks=MARKS[case[0]])
+        pytest.param(case, id="-".join(case).replace(", ", "-"), marks=[*marks, *MARKS[case[0]]])
         for case in cases
     ]
     return pytest.mark.parametrize("library", parameters, indirect=True)  # type: ignore[return-value]

@@ -743,7 +743,8 @@ def check_spring_routes_without_work(system: System, service: Initiator) -> None
 @pytest.mark.parametrize(
     "column",
     [
-        "Python, gRPC",
+        # tests/sdk/client covers Python's clients for each commit.
+        pytest.param("Python, gRPC", marks=pytest.mark.soak),
         pytest.param("Python, HTTP", marks=pytest.mark.soak),
         pytest.param("Go", marks=pytest.mark.go),
         pytest.param("Java", marks=pytest.mark.maven),

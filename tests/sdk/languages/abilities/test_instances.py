@@ -137,6 +137,7 @@ class Orders:
         await asyncio.gather(*self._buyers)
 
 
+@pytest.mark.one_case
 async def test_instances_register_and_no_kill_or_restart_cancels_an_order(
     site: Site, http: httpx.AsyncClient
 ) -> None:

@@ -93,7 +93,7 @@ def test_each_row_of_the_table_has_a_scenario() -> None:
 # ---------------------------------------------------------------- handlers
 
 
-@ability("tcc branches, saga steps, messages and notices")
+@ability("tcc branches, saga steps, messages and notices", is_essential=True)
 async def test_participant_runs_each_kind_of_branch(
     library: Participants, client: trypact.Client
 ) -> None:
@@ -108,7 +108,7 @@ async def test_participant_runs_each_kind_of_branch(
         assert library.effects(await cancel(client, WORK, work(), kind=name)) == CANCELLED
 
 
-@ability("duplicate, concurrent and late calls have no effect")
+@ability("duplicate, concurrent and late calls have no effect", is_essential=True)
 async def test_participant_passes_the_conformance_suite(library: Participants) -> None:
     payloads = (
         "--payload",
@@ -129,7 +129,7 @@ async def test_participant_passes_the_conformance_suite(library: Participants) -
         library.query("DELETE FROM trypact_fence WHERE lower(xid) LIKE 'conformance%'")
 
 
-@ability("a refusal, an exception or the result `false` rolls back")
+@ability("a refusal, an exception or the result `false` rolls back", is_essential=True)
 async def test_handler_that_does_not_succeed_has_no_effect(
     library: Participants, client: trypact.Client
 ) -> None:
@@ -153,7 +153,9 @@ async def test_handler_that_does_not_succeed_has_no_effect(
     )
 
 
-@ability("a refusal, an exception or the result `false` rolls back", on_mysql=True)
+@ability(
+    "a refusal, an exception or the result `false` rolls back", on_mysql=True, is_essential=True
+)
 async def test_refusal_after_a_commit_of_the_handler_is_never_confirmed(library, client):
     is_postgresql = library.kind == "postgres"
     if not is_postgresql:
@@ -671,7 +673,7 @@ async def test_ping_and_cause_name_the_command_that_installs_the_routines(
     assert library.effects(await closed(client, xid)) == ["deliver 5"]
 
 
-@ability("rotation of the signing secret")
+@ability("rotation of the signing secret", is_essential=True)
 async def test_each_request_without_a_handler_needs_the_signing_secret(
     library: Participants,
 ) -> None:

@@ -11,11 +11,11 @@ from tests.sdk.languages.abilities.initiators import System, pay, run_system, sc
 from tests.support.language_services import SECRET, TOOL_SECONDS_MAX
 from tests.support.servers.process import OutputNotFound, free_address
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+pytestmark = [pytest.mark.soak, pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 HTTP_CLIENTS = [
     pytest.param("Go", marks=pytest.mark.go),
-    pytest.param("Java", marks=[pytest.mark.maven, pytest.mark.soak]),
-    pytest.param("TypeScript", marks=[pytest.mark.node, pytest.mark.soak]),
+    pytest.param("Java", marks=pytest.mark.maven),
+    pytest.param("TypeScript", marks=pytest.mark.node),
 ]
 
 
@@ -97,7 +97,6 @@ def test_library_reads_settings_as_people_write_them(system: System, column: str
         check.result()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("column", HTTP_CLIENTS)
 def test_library_reports_no_unknown_outcome_when_the_port_is_closed(
     system: System, column: str

@@ -30,6 +30,7 @@ async def with_handle(consumer, subscription):
         await consumer.handle(delivery)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("consume", [with_run, with_handle])
 async def test_quorum_queue_drops_no_message_behind_those_that_crash(
     rabbitmq_server, tmp_path: Path, consume

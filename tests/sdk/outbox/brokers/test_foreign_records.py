@@ -118,6 +118,7 @@ async def test_foreign_records_are_handled_or_dead(destination: Broker, tmp_path
     assert sorted(warehouse.handled) == sorted(good + bad)
 
 
+@pytest.mark.one_case
 async def test_unreadable_record_is_stored_despite_database_error_and_lost_ack(
     destination: Broker, tmp_path: Path
 ) -> None:
@@ -142,6 +143,7 @@ async def test_unreadable_record_is_stored_despite_database_error_and_lost_ack(
     assert warehouse.handled == []
 
 
+@pytest.mark.one_case
 async def test_equal_unreadable_records_are_both_stored_when_they_are_redelivered(
     destination: Broker, tmp_path: Path
 ) -> None:

@@ -104,6 +104,7 @@ def long_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored, "RETRY_MAX_S", HOUR_S)
 
 
+@pytest.mark.one_case
 @on_brokers
 async def test_failing_messages_and_their_key_delay_no_others(
     destination: Broker, tmp_path: Path
@@ -118,6 +119,7 @@ async def test_failing_messages_and_their_key_delay_no_others(
         assert await services.shipped(DONE=5, FAILED=13, BLOCKED=2) == list(range(5))
 
 
+@pytest.mark.one_case
 @on_brokers
 async def test_dead_messages_leave_the_broker_and_are_retried_from_the_inbox(
     destination: Broker, tmp_path: Path
@@ -134,6 +136,7 @@ async def test_dead_messages_leave_the_broker_and_are_retried_from_the_inbox(
         assert sorted(await services.shipped(DONE=15)) == list(range(-12, 3))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("destination", "bad_topic"),
     [*((name, NO_TOPIC) for name in BROKERS), ("jetstream", FULL_TOPIC), ("rabbitmq", FULL_TOPIC)],

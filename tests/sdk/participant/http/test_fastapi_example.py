@@ -25,6 +25,7 @@ def coordinator(tmp_path: Path, processes: None) -> Iterator[str]:
     process.kill()
 
 
+@pytest.mark.soak
 def test_example_registers_as_its_docstring_shows_and_survives_a_kill(
     coordinator: str, tmp_path: Path
 ) -> None:

@@ -28,7 +28,7 @@ from tests.support.servers.process import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.soak, pytest.mark.processes]
 
 IMPORT = "from tests.sdk.participant.http.order_services import *\n"
 FLASK = "app = flask_shop()"
@@ -174,7 +174,6 @@ async def expect_clean_stop(server: ServerProcess) -> None:
         assert problem not in server.output
 
 
-@pytest.mark.soak
 async def test_flask_route_serves_a_waiting_view_after_the_fork_of_gunicorn(shop: Shop) -> None:
     server = await shop.gunicorn(FLASK, "--workers", "2", "--preload")
 
@@ -185,7 +184,6 @@ async def test_flask_route_serves_a_waiting_view_after_the_fork_of_gunicorn(shop
     await expect_clean_stop(server)
 
 
-@pytest.mark.soak
 @pytest.mark.real_time
 async def test_django_view_gets_the_cause_when_it_waits_on_the_last_worker(shop: Shop) -> None:
     server = await shop.gunicorn(DJANGO.format("wsgi"))
@@ -197,7 +195,6 @@ async def test_django_view_gets_the_cause_when_it_waits_on_the_last_worker(shop:
     await expect_clean_stop(server)
 
 
-@pytest.mark.soak
 async def test_django_under_uvicorn_serves_a_burst_of_views_that_hold_connections(
     shop: Shop,
 ) -> None:
@@ -218,7 +215,6 @@ async def test_fastapi_serves_a_burst_of_requests_that_hold_connections(
     await expect_clean_stop(server)
 
 
-@pytest.mark.soak
 async def test_fastapi_confirms_500_orders_beside_slow_queries_and_a_long_lock(
     site: Site, shop: Shop
 ) -> None:

@@ -122,6 +122,7 @@ def test_mounted_participant_commits_once_before_it_answers(front: Front) -> Non
     assert front.effects(xid) == ["try", "confirm"]
 
 
+@pytest.mark.one_case
 async def test_mounted_participant_answers_inspect_while_its_handler_blocks(front: Front) -> None:
     tried, blocked = new_xid(), new_xid()
     front.call(tried)
@@ -149,6 +150,7 @@ async def test_mounted_participant_answers_inspect_while_its_handler_blocks(fron
     await transport.close()
 
 
+@pytest.mark.one_case
 def test_mounted_participant_closes_a_row_only_for_a_signed_skip(front: Front) -> None:
     xid = new_xid()
     front.call(xid)
@@ -204,6 +206,7 @@ def test_django_logs_other_responses_but_not_the_retry_of_a_participant(
     assert f"Service Unavailable: {front.path}" not in front.process.output
 
 
+@pytest.mark.one_case
 def test_mounted_participant_repeats_the_expiry_of_a_reservation(front: Front) -> None:
     xid, before_s = new_xid(), now_us() / 1e6
 
@@ -261,6 +264,7 @@ def test_mounted_participant_rejects_requests_that_are_not_calls(front: Front) -
     front.process.wait_for("fees has rejected a request: invalid_signature: no signature")
 
 
+@pytest.mark.one_case
 def test_mounted_handler_continues_when_the_caller_disconnects(front: Front) -> None:
     xid, other = new_xid(), new_xid()
     with closing(front.send(body_of(xid, payload='"block"'))):
@@ -288,6 +292,7 @@ def test_asgi_application_ends_an_endless_body(servers: Any) -> None:
 
 
 # The test of the example covers FastAPI with handlers that are not async.
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "front",
     soak_except(
@@ -307,6 +312,7 @@ def test_mounted_participant_passes_the_conformance_suite(front: Front) -> None:
     run_tool(command, ROOT, {"TRYPACT_SIGNING_SECRET": SECRET})
 
 
+@pytest.mark.one_case
 def test_mounted_participant_rehearses_only_for_the_field_of_the_call(front: Front) -> None:
     xid = new_xid()
 
