@@ -7,6 +7,7 @@ Many tests are repeated for each server and driver, and all these cases would ta
 * A test that is too slow for `make test` even on SQLite runs either there or on an SQL server.
 * Tests with the marker `shares_processes` run on PostgreSQL, so that their processes start once.
 * A test with the marker `one_case` runs one case on each database, whatever its other parameters.
+  The marker leaves the cases of `make test` alone.
 
 A hash of the cases' ids selects among them. The server, the driver or the language therefore differ
 between tests, but each run selects the same cases, and a commit fails only for its own change. The

@@ -132,7 +132,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
             _selecting_values(item),
             is_slow=bool(markers[item] & SLOW),
             shares_processes="shares_processes" in markers[item],
-            needs_one_case="one_case" in markers[item],
+            needs_one_case="one_case" in markers[item] and _tier(markers[item]) != "quick",
         )
         for item in items
         if "soak" not in markers[item]

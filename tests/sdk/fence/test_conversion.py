@@ -132,7 +132,6 @@ def test_script_converts_each_row(engine, fence):
     assert describe(engine) == created
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("engine", ["sqlite", "postgres"], indirect=True)
 def test_conversion_of_a_large_table_leaves_only_unread_reasons(engine, fence, monkeypatch):
     monkeypatch.setattr(conversion, "TIDIED_ROWS", 1)

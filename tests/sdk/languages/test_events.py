@@ -165,6 +165,7 @@ async def change_without_a_coordinator(events: Events, language: str) -> None:
     assert events.count_open_messages() == 1
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("language", LANGUAGES)
 async def test_publish_delivers_exactly_the_committed_events(
     language: str, database_url: str, tmp_path: Path

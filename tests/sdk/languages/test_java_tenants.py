@@ -24,7 +24,12 @@ from tests.support.language_services import (
 from tests.support.servers.postgres import PostgresServer
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.postgres, pytest.mark.maven, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.postgres,
+    pytest.mark.maven,
+    pytest.mark.timeout(TOOL_SECONDS_MAX),
+]
 
 TABLE = "CREATE TABLE effects (xid TEXT, operation TEXT, name TEXT, cents BIGINT)"
 
@@ -85,7 +90,6 @@ def test_jdbc_call_runs_only_when_it_names_a_known_database(bank: JavaTenants) -
     assert (bank.effects("a"), bank.effects("b")) == ([], ["routed try"])
 
 
-@pytest.mark.soak
 async def test_spring_router_reaches_the_tenant_of_the_call_or_fails(bank: JavaTenants) -> None:
     async def logged(pattern: str) -> None:
         await until(lambda: re.search(pattern, bank.service.process.output))

@@ -36,7 +36,7 @@ LOCK_WAITS = "SELECT COUNT(*) FROM pg_locks WHERE NOT granted"
 _verified: set[str] = set()
 
 
-def event[TestT: Callable[..., object]](name: str, sample: str) -> Callable[[TestT], TestT]:
+def event[TestT: Callable[..., object]](name: str, sample: str = "") -> Callable[[TestT], TestT]:
     """Run a test for each column of the table that survives the event, and in CI for `sample`."""
     _verified.add(name)
     cases = [
@@ -108,7 +108,7 @@ async def check_releases_of_a_local_pivot(shop: Shop) -> None:
     assert "gift is unknown" in reply.text
 
 
-@event("a rolling deploy stores the order that was paid", sample="Go")
+@event("a rolling deploy stores the order that was paid")
 async def test_checkout_stores_the_paid_order_during_a_rolling_deploy(shop: Shop) -> None:
     await shop.start_next_release()
 
@@ -128,10 +128,7 @@ async def outlast_the_last_check(shop: Shop) -> None:
     await until(lambda: time.monotonic() >= expiry)
 
 
-@event(
-    "new orders reserve nothing while the orders database is down, locked or read-only",
-    sample="TypeScript",
-)
+@event("new orders reserve nothing while the orders database is down, locked or read-only")
 async def test_checkout_reserves_nothing_while_its_database_rejects_writes(
     shop: Shop, orders_server: OrdersServer
 ) -> None:

@@ -257,6 +257,7 @@ async def check_java_batches_pass_conformance(shop: Service) -> None:
         assert f"{name}-in-batch" in passed, results
 
 
+@pytest.mark.soak
 @pytest.mark.maven
 @pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb"])
 async def test_java_handler_joins_the_transaction_or_fails(

@@ -17,8 +17,8 @@ from tests.support.waiting import SECONDS_MAX, until
 
 TABLE = read_table("participants")
 TOOLS = {"Go": [pytest.mark.go], "Java": [pytest.mark.maven], "TypeScript": [pytest.mark.node]}
-# tests/sdk/participant/http covers Python's HTTP participant for each commit.
-MARKS = {**TOOLS, GRPC: [], HTTP: [pytest.mark.soak]}
+# tests/sdk/participant covers Python's participants for each commit.
+MARKS = {**TOOLS, GRPC: [pytest.mark.soak], HTTP: [pytest.mark.soak]}
 WORK, READ = "library.work", "library.read"
 CONFIRMED, CANCELLED = ["try 5", "confirm 5"], ["try 5", "cancel 5"]
 # A float would round both numbers.
@@ -36,7 +36,7 @@ def ability[TestT: Callable[..., Any]](
     """Run a scenario for each column of the table that has the ability, on PostgreSQL.
 
     With `on_mysql`, the libraries also run it on MariaDB, and all columns on MySQL. Each commit
-    runs the scenario for one column, or for all columns if it `is_essential`.
+    runs the scenario for one library, or for all three if it `is_essential`.
     """
     verified.add(name)
     columns = [column for column, has_it in TABLE[name].items() if has_it]

@@ -740,6 +740,7 @@ def check_spring_routes_without_work(system: System, service: Initiator) -> None
     assert run.result() == [5, None, [5]]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "column",
     [

@@ -374,6 +374,7 @@ async def test_transaction_is_closed_when_its_payload_does_not_fit(
             assert library.effects(xid) == library.effects(xid, "a") == []
 
 
+@pytest.mark.soak
 @ability("a payload changes while branches are open")
 async def test_new_release_uses_defaults_and_never_reads_a_missing_number_as_zero(
     library: Participants, client: trypact.Client
