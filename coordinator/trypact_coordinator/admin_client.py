@@ -64,7 +64,8 @@ class AdminApiError(Exception):
 def after_retries(response: Any, errors: Iterable[AdminApiError]) -> Any:
     """Return the response to a retried request, given the errors of its earlier attempts.
 
-    If one of them may have run, the effect that the retry has found counts as this command's own.
+    If an earlier attempt may have run, it has probably made the change that the retry has found, so
+    the response does not report the command as unchanged.
     """
     if hasattr(response, "is_unchanged") and any(error.may_have_run for error in errors):
         response.is_unchanged = False

@@ -109,7 +109,7 @@ class AuditQuery(msgspec.Struct, frozen=True, gc=False):
     # Microseconds since 1970. `until` is exclusive.
     since: int = 0
     until: int = (1 << 63) - 1
-    # Parts of the actor and of the target, in any letter case.
+    # These filters match any part of a row's actor and of its target, in any letter case.
     actor_part: str = ""
     target_part: str = ""
 

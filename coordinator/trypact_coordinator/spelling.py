@@ -12,7 +12,7 @@ def closest(text: str, names: Iterable[str]) -> str | None:
 
 
 def _is_within(first: str, second: str, edits: int) -> bool:
-    """Return whether so many added, removed or replaced letters make two texts equal."""
+    """Return whether this many added, removed or replaced letters make two texts equal."""
     if abs(len(first) - len(second)) > edits:
         return False
     while first and first[:1] == second[:1]:

@@ -178,7 +178,7 @@ def _length_ms(start: timedelta | datetime, now: int) -> int:
 
 
 def _journal_time(client: AdminClient) -> int:
-    """Read the time, because this machine's clock would shorten the period if it were ahead.
+    """Return the journal's time, because this machine's clock could shorten the period.
 
     The call is not retried, so that a wrong address is reported at once.
     """

@@ -79,7 +79,8 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
             route("/transaction", transaction),
             route("/transaction", transaction, "POST"),
             route("/command/{name}", show_command, scope="operator"),
-            # The coordinator checks the scope of a command, so that its audit log has a denial.
+            # The coordinator, and not the console, checks a command's scope, so that it audits a
+            # denial.
             route("/command/{name}", run_command, "POST"),
             route("/bulk", preview_bulk, scope="operator"),
             route("/bulk/job", show_bulk, scope="operator"),

@@ -20,7 +20,7 @@ class Job:
     owner: str
     # The filter of the transactions; "" for selected rows.
     filter: str
-    # The parameters of its preview that select the transactions, apart from their errors.
+    # The parameters of the job's preview that select the transactions, without the error filter.
     selection: Sequence[tuple[str, str]]
     run: Run
     task: asyncio.Task[None] | None = None

@@ -38,7 +38,7 @@ def reason_error(reason: str, shown_in: str = "timeline") -> str:
 
 
 def rejection(error: AdminApiError) -> str:
-    """Return the message for a command that has failed. Raises an error of access again."""
+    """Return the message for a failed command. Raises `error` again if access was denied."""
     if error.status in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
         raise error
     return f"The command may have been applied. {error}" if error.is_transient else str(error)

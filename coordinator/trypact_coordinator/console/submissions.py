@@ -20,10 +20,10 @@ _KEPT_MAX = 200
 class Report(NamedTuple):
     """What a command did."""
 
-    # The xid or the participant on whose page it is shown.
+    # The xid or the participant on whose page the report is shown.
     subject: str
     text: str
-    # Whether its effect needs calls, which a pause delays.
+    # Whether the command takes effect only through calls to participants, which a pause delays.
     needs_calls: bool = False
 
 
@@ -47,7 +47,7 @@ class Submissions:
         """
         key = hashlib.sha256(repr((str(request.url), form)).encode()).digest()
         task = self._responses.get(key)
-        # A reload of an error page sends the form again.
+        # A form that has failed runs again, because a reload of its error page sends it again.
         if task is None or (task.done() and (task.cancelled() or task.exception())):
             task = asyncio.create_task(run(), name="command")
             _keep(self._responses, key, task)

@@ -21,7 +21,7 @@ def aged(draft: Draft, event: Aged) -> None:
 
 
 def _earlier[StructT: msgspec.Struct](struct: StructT, by_us: int) -> StructT:
-    """Find the instants by their names, so that a new field needs no change here."""
+    """Return a copy with earlier instants, which are the fields named `*_at` or `*_until`."""
     changes: dict[str, Any] = {}
     for name in struct.__struct_fields__:
         value = getattr(struct, name)
@@ -30,6 +30,6 @@ def _earlier[StructT: msgspec.Struct](struct: StructT, by_us: int) -> StructT:
         elif value and isinstance(value, tuple) and isinstance(value[0], msgspec.Struct):
             changes[name] = tuple(_earlier(each, by_us) for each in value)
         elif name.rpartition("_")[2] in ("at", "until") and value and 0 < value < NEVER:
-            # The values outside of this range are marks, such as NEVER.
+            # Values outside of this range, such as 0 and NEVER, are markers and not instants.
             changes[name] = max(1, value - by_us)
     return replace(struct, **changes)

@@ -22,7 +22,8 @@ from trypact_coordinator.core.transaction import (
 )
 
 _OTHER_DECISION = {DeliverOn.CONFIRM: Decision.CANCEL, DeliverOn.CANCEL: Decision.CONFIRM}
-# The states in which a decision leaves a tcc or saga branch. An operator answers for a skipped one.
+# The states in which a decision leaves a tcc or saga branch. SKIPPED is allowed for both, because
+# the operator corrects the data of such a branch.
 _FINAL_STATES = {
     State.CONFIRMED: {BranchState.CONFIRMED, BranchState.SKIPPED},
     State.CANCELLED: {BranchState.CANCELLED, BranchState.REFUSED, BranchState.SKIPPED},

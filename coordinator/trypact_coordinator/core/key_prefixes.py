@@ -17,7 +17,7 @@ _HEX_DIGITS = 10
 
 
 def no_key_prefix(payload: bytes) -> str:
-    """Return the prefix of a journal without a salt."""
+    """Return the empty prefix, which a journal without a salt uses."""
     return ""
 
 

@@ -29,7 +29,7 @@ def masked_answer[AnswerT: Answer](draft: Draft, answer: AnswerT) -> AnswerT:
 def masked_failure(draft: Draft, text: str) -> str:
     """Return a text that may quote an exception, without secrets."""
     masked = _secrets(draft).mask_failure(text)
-    # The mask is longer than a short value that a database quotes.
+    # Masking a short secret makes the text longer, so it may exceed its limit again.
     return shorten(masked) if len(masked) > len(text) else masked
 
 

@@ -61,7 +61,7 @@ def unanswered_pivot(tx: Transaction) -> Branch | None:
 
 
 def may_leave_handler_running(answer: Unknown) -> bool:
-    """Whether a call has ended without a word from its participant."""
+    """Whether a call has ended without an answer from its participant, which may still run it."""
     is_reported = answer.failure in _ENDED or answer.exception or answer.fence_id
     return not (is_reported or answer.failure in _UNSENT)
 

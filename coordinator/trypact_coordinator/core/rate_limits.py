@@ -43,7 +43,7 @@ def postponed(draft: Draft, event: Postponed) -> None:
     tx, due_at = draft.tx, draft.now + event.delay_us
     is_cancellable_try = branch.state is BranchState.TRYING and branch.role in CANCELLABLE
     if is_cancellable_try and tx.decided:
-        # The next call is its Cancel.
+        # The transaction was cancelled meanwhile, so the branch's Cancel is sent without a delay.
         due_at = 0
     elif is_cancellable_try and is_polled(tx, branch):
         last_at = last_poll_at(draft.policy, branch.spec.action, tx.deadline_at)
@@ -71,7 +71,7 @@ def turn_granted(draft: Draft, event: TurnGranted) -> None:
 
 def was_never_tried(tx: Transaction, branch: Branch) -> bool:
     """Whether no Try of a branch was sent, so that the fence answers a Cancel without a handler."""
-    # A restart sets this instant for each Try that it may have interrupted.
+    # A restart sets `try_may_run_until` for each Try that it may have interrupted.
     if branch.tried or branch.try_may_run_until:
         return False
     return not any(

@@ -14,7 +14,7 @@ _ENTRY_BYTES = 48
 class SharedResult(NamedTuple):
     """The result of another branch's Try."""
 
-    # As the receiving branch names it.
+    # The id of the other branch, as the receiving branch names it.
     branch_id: str
     action: str
     # None if it does not fit into the call. A handler that reads it then fails.

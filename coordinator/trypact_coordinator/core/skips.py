@@ -68,7 +68,7 @@ def _require_skippable(tx: Transaction, branch: Branch, cause: str) -> None:
     elif tx.decided:
         raise BranchSettled
     if tx.pivot_sent:
-        # The remedy for NotDecided is a Cancel or the deadline, and neither can end this one.
+        # NotDecided would advise a Cancel or the deadline, but neither ends a pivot that was sent.
         raise PivotSent
     if not tx.decided:
         raise NotDecided

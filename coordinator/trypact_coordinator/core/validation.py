@@ -25,7 +25,7 @@ _ACTION = re.compile(r"[a-z][a-z0-9_]*\.[a-z][a-z0-9_]*")
 _TOPIC = re.compile(r"[a-z][a-z0-9_]*(\.[a-z][a-z0-9_]*)*")
 _PARTICIPANT = re.compile(r"[a-z][a-z0-9_]*")
 _encode = msgspec.msgpack.Encoder().encode
-# The numbers of a branch's leading fields that a fingerprint covers.
+# How many of a branch's leading fields a fingerprint covers: always, and for a shared result.
 _ALWAYS_HASHED = BranchSpec.__struct_fields__.index("share_result")
 _HASHED_IF_SHARED = BranchSpec.__struct_fields__.index("id_prefix") + 1
 _ESCAPE = re.compile(rb"\\.")

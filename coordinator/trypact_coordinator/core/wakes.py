@@ -1,4 +1,4 @@
-"""Wakes: a webhook has a pending operation called again soon, instead of at its next poll."""
+"""Wakes, with which a webhook has a pending operation called before its next poll."""
 
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.errors import NothingToChange, UnknownBranch

@@ -13,8 +13,8 @@ from trypact_coordinator.settings import FIELDS, Settings, key_of, load_settings
 # The application's participants have stopped before the coordinator, so queued calls would only
 # delay each reload. The journal has their transactions.
 _DEFAULTS = {"shutdown_grace_ms": "300ms"}
-# The workers of an application cannot share these. They are ignored instead of rejected, so that
-# one environment can serve the application and `trypact serve` during a move.
+# The workers of an application cannot share these settings. They are ignored instead of rejected,
+# so that one environment can serve the application and `trypact serve` during a move.
 _ONLY_FOR_SERVERS = ("listen", "http_listen", "console_listen", "advertise", "owner", "workers")
 
 log = Logger(__name__)
@@ -22,7 +22,7 @@ log = Logger(__name__)
 
 def embedded_settings(journal: str, application: Application) -> Settings:
     """Read the variables and the file of `trypact serve`. Raises CoordinatorError."""
-    # A journal in memory would give each worker another one.
+    # This rejects a journal in memory, with which each worker would have a journal of its own.
     database_of(journal)
     address = application.address
     host, port = split_address(address)

@@ -33,8 +33,8 @@ from trypact_coordinator.server.admin_socket import lock_files
 from trypact_coordinator.server.shared_address import has_journal
 from trypact_coordinator.settings import Settings
 
-# Between two attempts to begin a term. A locked file is checked more often, because the other
-# workers have no coordinator from the end of its holder until then.
+# The delays between two attempts to begin a term. A locked file is checked more often, because the
+# workers have no coordinator from the end of the lock's holder until the next attempt.
 _RETRY_S = 1.0
 _LOCK_RETRY_S = 0.1
 # How long a worker delays its start for the worker that has just locked the file.
@@ -126,7 +126,8 @@ class EmbeddedCoordinator:
                 await self._serve(settings)
             finally:
                 self._stopped.set_result(None)
-                # After `give_up`, participants may still be served on this loop.
+                # The loop must outlive the coordinator, because it serves participants even after
+                # `give_up`.
                 if self._started.done():
                     await asyncio.wrap_future(closing)
 
@@ -165,7 +166,10 @@ class EmbeddedCoordinator:
             self._stopping.set_result(None)
 
     def _held(self, settings: Settings) -> Held:
-        """Include the participants' ports, where the calls of other workers would hang."""
+        """Return the files and ports that a forked child must release.
+
+        The participants' ports are among them, because calls from other workers would hang there.
+        """
         addresses = [self._address, *self.endpoints]
         if term := self._term:
             addresses.append(term.running.address)
@@ -207,7 +211,7 @@ class EmbeddedCoordinator:
     ) -> Sequence[str]:
         """Serve until `stop` or a fatal error; return the participants that were unreachable."""
         if not is_clustered(self._journal):
-            # This costs far less than a term that fails.
+            # Testing the file's lock first costs far less than starting a term that fails on it.
             os.close(take_lock(sqlite_path(self._journal), "a web worker"))
         async with AsyncExitStack() as after_term:
             async with bootstrap.run_term(process, unreachable) as running:
@@ -225,7 +229,8 @@ class EmbeddedCoordinator:
 
     async def _continue_without_term(self, error: Exception) -> None:
         """Permit the shared address if a coordinator of this journal answers there."""
-        # The holder of a lock passes the address on to the next holder, so one answer suffices.
+        # The holder of the lock passes the address on to the next holder, so a check that has
+        # succeeded need not be repeated while the journal is locked.
         if self.problem or not isinstance(error, JournalLocked):
             is_safe = await has_journal(self._address, self._journal)
             self.problem = "" if is_safe else f"the embedded coordinator cannot start: {error}"

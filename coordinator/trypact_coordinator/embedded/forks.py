@@ -36,7 +36,7 @@ def kept_from_children(holder: Callable[[], Held]) -> Iterator[None]:
     try:
         yield
     finally:
-        # A child that leaves the block has emptied the list.
+        # In a forked child, the list was emptied at the fork and no longer has this holder.
         with suppress(ValueError):
             _holders.remove(holder)
 
@@ -60,20 +60,21 @@ def _release(held: Held) -> None:
     with Path(os.devnull).open("rb") as nothing:
         for entry in Path("/dev/fd").iterdir():
             descriptor = int(entry.name)
-            # The list has its own descriptor, which is closed by now.
+            # One entry is the descriptor that has listed the folder, and is closed by now.
             with suppress(OSError):
                 status = os.fstat(descriptor)
                 is_socket = stat.S_ISSOCK(status.st_mode)
                 if (status.st_dev, status.st_ino) in files or (
                     is_socket and _is_held_socket(descriptor, held)
                 ):
-                    # Its owner may still close the number, so the child must not reuse it.
+                    # The descriptor is replaced instead of closed, because the child could reuse
+                    # its number, and the object that owns it may still close it.
                     os.dup2(nothing.fileno(), descriptor, inheritable=False)
 
 
 def _is_held_socket(descriptor: int, held: Held) -> bool:
-    # gRPC has no blocking socket. With a default timeout, Python would change the mode of such a
-    # socket below, also for the parent.
+    # A blocking socket is not gRPC's. It must not be wrapped below, because with a default timeout
+    # Python would make it non-blocking, also for the parent.
     if os.get_blocking(descriptor):
         return False
     opened = socket.socket(fileno=descriptor)

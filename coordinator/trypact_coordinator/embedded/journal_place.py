@@ -17,11 +17,11 @@ lazy from trypact_coordinator.journal.postgres.database import PostgresDatabase
 
 
 class _Queries(NamedTuple):
-    # SQLAlchemy's names.
+    # The names that SQLAlchemy has for this kind of database.
     dialects: tuple[str, ...]
-    # Has a row if any table may be a fence's, whose name the application can choose.
+    # A query that returns a row if any table may be a fence's. Applications can choose its name.
     fences: str
-    # Has the same row in all sessions of a database, and another one in each copy of it.
+    # A query that returns the same row in all sessions of a database, and another row in each copy.
     place: str
 
 
@@ -48,7 +48,7 @@ _QUERIES = {
 
 
 class Place(NamedTuple):
-    """A database is the journal's if it has such a dialect, and answers the query like this."""
+    """Identifies the journal's database by its dialects, a query, and the answer to that query."""
 
     dialects: tuple[str, ...]
     query: str

@@ -67,7 +67,7 @@ class LocalRequests:
         """Start a request from any thread. Cancelling the future cancels the request."""
         reply: Future[Reply] = Future()
         try:
-            # The context variables of the caller must not reach the coordinator's timers.
+            # A new context keeps the caller's context variables out of the coordinator's timers.
             self._loop.call_soon_threadsafe(self._start, call, reply, context=Context())
         except RuntimeError:  # the event loop is closed
             reply.set_result(_ENDED)

@@ -103,7 +103,7 @@ class RowConverter:
         return not (is_last and table == _TABLES[-1])
 
     def _bound(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Return the parameters of each statement that writes these rows."""
+        """Return the parameters of each statement that writes a part of these rows."""
         if not (rows and self._binds_lists):
             return rows
         largest = max(len(row["progress"]) for row in rows)

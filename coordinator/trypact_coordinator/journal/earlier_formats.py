@@ -34,7 +34,7 @@ LAST_SCHEMA_VERSION = 4
 # The format bytes of a transaction's progress. The format of its spec has never changed.
 PROGRESS_FORMATS = (b"\x01", b"\x02")
 
-# The positions of fields in the progress, in one of its branches, and in a timeline entry.
+# The stored positions of fields in the progress, in one of its branches, and in a timeline entry.
 _CALLS, _DEADLINE_AT, _TIMELINE = 12, -2, -3
 _STATE, _ATTEMPT, _REASON, _EXPIRES_AT, _FAILURES, _TRIED, _DATABASE = 0, 1, 6, 8, 9, 12, 15
 _KIND, _BRANCH, _OPERATION, _ANSWER, _DETAIL, _ACTOR, _NUMBER = 1, 2, 3, 4, 6, 7, 8

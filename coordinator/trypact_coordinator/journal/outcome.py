@@ -24,7 +24,7 @@ class OutcomeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     xid: str
     state: int
-    # The retention counts from this time.
+    # The time of the transaction's last event, from which the outcome's retention counts.
     last_event_at: int
     initiator: str
     # Names with spaces between them.

@@ -248,7 +248,7 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
     participants: tuple[str, ...]
     spec: bytes
     progress: bytes
-    # Its rows of the table `attachments`.
+    # The contents of the transaction's rows in the table `attachments`, by their numbers.
     attachments: Mapping[int, bytes] = {}
 
 

@@ -28,12 +28,12 @@ from trypact_coordinator.journal.words import words_of
 BLOCK_TRANSACTIONS = 2_000
 # A block with long labels ends earlier, which limits the size of its statement.
 _BLOCK_WORDS_MAX = 60_000
-# A term is frequent if so many transactions of a block have it.
+# A term is frequent if at least this many transactions of a block have it.
 FREQUENT = 500
 # The stored blocks depend on these three values, on `_bucket_of`, and on what a word is.
 _RARE_MAX = 4
 _BUCKETS = 32
-# No xid contains a space.
+# Stands for the xids of a frequent term. It cannot be taken for an xid, which has no spaces.
 _FREQUENT_MARK = " "
 
 # A transaction's first record is stored within this time, unless the journal is unavailable.
@@ -42,7 +42,7 @@ _ARRIVAL_US = 10_000_000
 _WORDS_IN_TURN = 1_000
 _BLOCKS_IN_QUERY = 64
 _XIDS_IN_QUERY = 500
-# Further terms of a search would hardly narrow it.
+# A search looks up at most this many terms, because further ones would hardly narrow it.
 _TERMS_MAX = 12
 
 
@@ -52,7 +52,7 @@ class Candidates(NamedTuple):
     since: int
     # The first instant after the period.
     until: int
-    # None for all transactions.
+    # None if any transaction of the period may match.
     xids: tuple[str, ...] | None
 
 
@@ -137,7 +137,10 @@ class SearchIndex:
         await self._fill(since, now - _ARRIVAL_US)
 
     async def _find_outdated(self, blocks: Sequence[_Block], now: int) -> set[_Block]:
-        """Check the newest block, and one other in turn. Each outdated one adds its neighbour."""
+        """Return the outdated blocks, by checking the newest block and one older block in turn.
+
+        If a block is outdated, its neighbour is checked too.
+        """
         # The journal's clock was set back, so new transactions would begin within these blocks.
         outdated = {block for block in blocks if block.until > now}
         for block in reversed(blocks):

@@ -25,7 +25,7 @@ async def test_load_returns_each_version_of_a_large_transaction(journal: Journal
     records += [committed(records[-1]), closed(committed(records[-1]))]
     assert [bool(each.attaches) for each in records] == [False] * 4 + [True] * 6 + [False]
     for number, record in enumerate(records):
-        # With and without a new transaction in the same batch.
+        # The records are stored with and without a new transaction in the same batch.
         await store(journal, record, *[created(f"other{number}")] * (number % 2))
         assert await journal.load("x") == record.transaction
 
@@ -42,7 +42,7 @@ async def test_only_the_applied_record_stores_its_attachments(journal: Journal) 
 
     assert (await journal.append([winner])).statuses == (APPLIED,)
     assert await append(journal, loser) == (CONFLICT,)
-    # A retry after a lost reply.
+    # The same record is appended again, as after a lost reply.
     assert (await journal.append([winner])).statuses == (APPLIED,)
 
     assert await journal.load("x") == last.transaction

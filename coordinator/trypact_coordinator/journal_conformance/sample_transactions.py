@@ -141,7 +141,7 @@ def large(xid: str, branches: int = 8, size: int = 20_000) -> list[Record]:
 
 
 def committed(record: Record) -> Record:
-    """The last Try of an interactive transaction is OK, and its initiator commits."""
+    """Return the record after the last Try of an interactive transaction and its commit."""
     ids = tuple(branch.spec.id for branch in record.transaction.branches)
     answer = Answered(ids[-1], Operation.TRY, 1, Ok(b"last" * 100))
     return after_events(record, answer, CommitRequested(branch_ids=ids))

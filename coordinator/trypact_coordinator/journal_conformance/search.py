@@ -74,7 +74,7 @@ FOUND = {
 
 @pytest.fixture
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a few transactions fill several blocks, and take every way to a page."""
+    """Lower the limits, so that a few transactions fill several blocks and use each query plan."""
     monkeypatch.setattr(search_index, "BLOCK_TRANSACTIONS", 4)
     monkeypatch.setattr(search_index, "FREQUENT", 3)
     monkeypatch.setattr(search_index, "_RARE_MAX", 1)

@@ -46,9 +46,10 @@ class Query(msgspec.Struct, frozen=True, gc=False):
 
     state: State | None = None
     name: str = ""
-    # Keys with their values.
+    # The key and the value of each label that a transaction must have.
     labels: tuple[tuple[str, str], ...] = ()
-    # Each is the xid, or its words follow each other in the xid or in a label, in any letter case.
+    # Each text must be the xid, or its words must follow each other in the xid or in a label, in
+    # any letter case.
     texts: tuple[str, ...] = ()
     # Only transactions with one of these xids.
     xids: tuple[str, ...] | None = None

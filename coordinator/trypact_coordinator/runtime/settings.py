@@ -72,7 +72,7 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
     heartbeat_interval_ms: int = 5_000
     heartbeat_timeout_ms: int = 15_000
 
-    # With so many records in flight to the journal, new transactions are rejected. It is four
+    # With this many records in flight to the journal, new transactions are rejected. It is four
     # full batches, because half of that limit processed a burst at about half the rate.
     records_in_flight_max: int = 2_048
     records_in_batch_max: int = 512

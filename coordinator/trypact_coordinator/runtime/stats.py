@@ -123,7 +123,7 @@ class ActionEvents:
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
-        # Since 1970, on the journal's clock.
+        # The time of each action's latest event, in seconds since 1970 on the journal's clock.
         self.last_seconds: dict[str, float] = {}
 
     def add(self, action: str, now: int) -> None:

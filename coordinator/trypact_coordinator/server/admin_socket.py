@@ -44,7 +44,7 @@ def bind_admin_socket(server: grpc.aio.Server, path: Path) -> None:
     create_private_folder(path.parent)
     try:
         server.add_insecure_port(f"unix:{path}")
-        # The folder protects the socket until then. A mask would affect all threads of the process.
+        # Until this line, the private folder protects the socket. A umask would affect all threads.
         path.chmod(0o600)
     except (OSError, RuntimeError) as error:
         raise CannotListen(f"cannot listen on {path}: {error}.") from error

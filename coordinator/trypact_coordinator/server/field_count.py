@@ -16,7 +16,7 @@ from trypact_coordinator.core.errors import LimitExceeded
 # The wire types of protobuf.
 _VARINT, _LENGTH = 0, 2
 _FIXED_BYTES = {1: 8, 5: 4}
-# So many bytes cannot have too many fields, because a field has at least two.
+# A request of up to this size cannot have too many fields, because each takes at least two bytes.
 _SMALL_BYTES = 2 * REQUEST_FIELDS_MAX
 _Item = ExecuteStreamRequest.Item
 
@@ -66,7 +66,7 @@ def _rejection_of(item: memoryview) -> RejectedItem | None:
     except LimitExceeded as error:
         first = islice(_fields(item), len(_Item.DESCRIPTOR.fields))
         ids = (item[at:end] for number, at, _, end in first if number == _Item.ID_FIELD_NUMBER)
-        # Its traceback would keep the batch in memory.
+        # The error's traceback is dropped, because it would keep the batch in memory.
         return RejectedItem(_Item.FromString(b"".join(ids)).id, error.with_traceback(None))
     return None
 

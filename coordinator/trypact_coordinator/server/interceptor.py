@@ -148,7 +148,8 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
                     )
                     for number, part in enumerate(parts):
                         if number:
-                            # Together, the parts could block other calls for seconds.
+                            # Other calls run between the parts, which together could block them for
+                            # seconds.
                             await asyncio.sleep(0)
                         yield part
                 except DecodeError:
@@ -191,7 +192,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
             except DecodeError:
                 return UndecodableRequest(_undecodable(method))
             except LimitExceeded as error:
-                # Its traceback would keep the request in memory.
+                # The error's traceback is dropped, because it would keep the request in memory.
                 return UndecodableRequest(error.with_traceback(None))
 
         def write(response: object) -> object:

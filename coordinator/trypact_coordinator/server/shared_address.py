@@ -27,7 +27,7 @@ from trypact_coordinator.server.admin_socket import create_private_folder, lock_
 from trypact_coordinator.server.grpc_server import JOURNAL, Server
 from trypact_coordinator.server.listen_address import is_shareable, split_address
 
-# Between two checks whether the address or the socket has become available.
+# The interval between checks whether the address or the socket has become available.
 INTERVAL_S = 0.5
 _RESPONSE_TIMEOUT_S = 2.0
 # How long a start waits for the lock, and for listeners that are starting or busy.
@@ -54,7 +54,7 @@ class _Listener(NamedTuple):
 
     installation: str
     journal: str
-    # False while it is starting, and does not know its installation yet.
+    # False while the coordinator is starting, and does not know its installation yet.
     is_open: bool
 
 
@@ -129,7 +129,8 @@ class SharedAddress:
         self._address = address
         self._host, self._port = split_address(address)
         self._turn, self._socket_lock = map(_FileLock, lock_files(address, admin_socket))
-        # None once this server listens there, or if the socket is disabled.
+        # The administrator's socket that this server still has to take; None once it listens there,
+        # or if the socket is disabled.
         self._awaited_socket = socket_path(admin_socket, self._port)
         self._is_listening = False
 

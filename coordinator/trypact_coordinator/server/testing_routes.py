@@ -32,7 +32,8 @@ class TestingRoutes:
         ]
         self._coordinator: Coordinator | None = None
         self._address = ""
-        # Concurrent advances would each take the same step, and so pass a timer.
+        # Advances run one at a time, because concurrent ones would each take the same step and so
+        # pass a timer.
         self._turn = asyncio.Lock()
         self._relays = RelaysOfTests()
 

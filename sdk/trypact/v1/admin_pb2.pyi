@@ -1708,7 +1708,7 @@ class RetryTransactionResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
     is_unchanged: _builtins.bool
-    """No call was waiting for a retry."""
+    """True if no call was waiting for a retry."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
@@ -1757,7 +1757,7 @@ class WakeTransactionResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
     is_unchanged: _builtins.bool
-    """No operation was pending."""
+    """True if no operation was pending."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
@@ -1812,7 +1812,7 @@ class ExtendTransactionResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
     is_unchanged: _builtins.bool
-    """It had this timeout already."""
+    """True if the transaction had this timeout already."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
@@ -1861,7 +1861,7 @@ class PauseTransactionResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
     is_unchanged: _builtins.bool
-    """It was paused already."""
+    """True if the transaction was paused already."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
@@ -1910,7 +1910,7 @@ class ResumeTransactionResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
     is_unchanged: _builtins.bool
-    """It was neither paused nor frozen."""
+    """True if the transaction was neither paused nor frozen."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
@@ -1979,7 +1979,7 @@ class DecideTransactionResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
     is_unchanged: _builtins.bool
-    """It had this decision already."""
+    """True if the transaction had this decision already."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
@@ -2041,7 +2041,7 @@ class SkipBranchResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
     is_unchanged: _builtins.bool
-    """With `journal_only`: the branch was skipped already."""
+    """With `journal_only`: true if the branch was skipped already."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     def __init__(
@@ -2597,7 +2597,7 @@ class ListCoordinatorsResponse(_message.Message):
 
     @_builtins.property
     def relays(self) -> _containers.RepeatedCompositeFieldContainer[Global___RelayReport]:
-        """By the name of the outbox; empty while the journal cannot be read."""
+        """The last report of each outbox, sorted by its name; empty while the journal cannot be read."""
 
     def __init__(
         self,
@@ -2926,7 +2926,7 @@ class SetRateLimitRequest(_message.Message):
     that was set for this name is removed.
     """
     actor: _builtins.str
-    """Both are optional, and recorded in the audit log."""
+    """The actor and the reason are optional, and are recorded in the audit log."""
     reason: _builtins.str
     def __init__(
         self,
@@ -2957,7 +2957,7 @@ class SetRateLimitResponse(_message.Message):
     is_unconfirmed: _builtins.bool
     """The rate is stored, but another coordinator has not shown in time that it has applied it."""
     is_unchanged: _builtins.bool
-    """The same rate was set before, or there was none to remove."""
+    """True if the same rate was set before, or if there was no rate to remove."""
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[_registry_pb2.RateLimitStatus]:
         """All limits of the participant after the change."""

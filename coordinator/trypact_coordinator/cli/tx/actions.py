@@ -33,11 +33,11 @@ journal_only_option = click.option(
 
 
 class _Results(NamedTuple):
-    """The texts for the column RESULT."""
+    """The texts for the column RESULT, for a changed and for an unchanged transaction."""
 
     changed: str
     unchanged: str
-    # Whether the command needs calls for its effect, which a pause delays.
+    # Whether the command takes effect only through calls to participants, which a pause delays.
     needs_calls: bool = True
 
     def of(self, response: Any) -> str:
@@ -147,7 +147,8 @@ def _decide(
     requests: Sequence[tuple[str, Any]], name: str, *, for_pivot: bool, **options: Any
 ) -> None:
     results = _Results(f"decided {name}", f"unchanged: was already decided {name}")
-    # After a failure, the pivot's calls may have ended, or its own answer may have decided.
+    # A failed decision for a pivot may still have changed the transaction: the pivot's calls may
+    # have ended, or its own answer may have decided.
     failure = "decided as requested" if for_pivot else "changed"
     decided = _call_each(requests, results, failure=failure, **options)
     if for_pivot and options["output"] in (Format.TABLE, Format.WIDE):
@@ -219,7 +220,10 @@ def _call_each(
     failure: str = "changed",
     renamed: tuple[str, str] | None = None,
 ) -> list[Any]:
-    """Send the requests, and print their results. `renamed` is a field and its option's name."""
+    """Send the requests, and print their results.
+
+    `renamed` has the name of a request's field, and the name of the option by which errors call it.
+    """
     responses, errors = [], []
     with connected(server, timeout) as client:
         for xid, request in requests:

@@ -15,9 +15,9 @@ _OF_PARTICIPANTS = {
     "remove participant",
     "rotate call key",
 }
-# The titles of the buttons, by the names in the audit log.
+# The title of each command's button, by the command's name in the audit log.
 TITLES = {each.name: each.title for each in COMMANDS.values() if each.name == each.subcommand}
-# Suggestions for the filter.
+# The command names that the filter of the audit page suggests.
 COMMAND_NAMES = (
     *TITLES.values(),
     *sorted(_OF_PARTICIPANTS | {"confirm", "read payloads", "reconcile", "sign in"}),

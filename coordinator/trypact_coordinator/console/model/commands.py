@@ -16,11 +16,11 @@ class CommandText:
     title: str
     # Shown after the command has changed a transaction.
     done: str
-    # The kind of its entry in the timeline.
+    # The kind of the entry that the command adds to the timeline.
     entry_kind: admin_pb2.EntryKind.ValueType
     # False for a command that needs a value or evidence for each transaction.
     allows_bulk: bool = True
-    # Whether its effect needs calls, which a pause delays.
+    # Whether the command takes effect only through calls to participants, which a pause delays.
     needs_calls: bool = True
 
     @property

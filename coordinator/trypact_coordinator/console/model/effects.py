@@ -22,7 +22,7 @@ def describe_effect(text: CommandText, tx: admin_pb2.TransactionDetail) -> str:
 
 
 def describe_obstacle(text: CommandText, tx: admin_pb2.TransactionDetail, branch_id: str) -> str:
-    """Explain why a command cannot change a transaction; "" if only its headline can."""
+    """Explain why a command cannot change a transaction; "" if there is no specific reason."""
     decided = _DECISIONS.get(tx.decision)
     is_skipped = any(each.id == branch_id and each.skip_result for each in tx.branches)
     match text.subcommand:

@@ -42,7 +42,7 @@ class ParticipantRow:
 
     @property
     def switches(self) -> list[Switch]:
-        """The ways in which an operator can pause or resume its calls."""
+        """The ways in which an operator can pause or resume the calls to this participant."""
         return switches(self.participant)
 
     @property

@@ -37,7 +37,7 @@ class Switch:
 
     @property
     def command(self) -> str:
-        """The name of the command that its state allows."""
+        """The name of the command that is possible now: to resume if paused, otherwise to pause."""
         return "resume" if self.is_paused else "pause"
 
     @property
@@ -65,14 +65,14 @@ class Switch:
 
     @property
     def done(self) -> str:
-        """The report after the command."""
+        """The message that the operator sees after the command has run."""
         if self.is_paused:
             return " ".join([f"Resumed {self.key}.", *self._remaining_pauses()])
         return f"Paused {self.key}."
 
     @property
     def obstacle(self) -> str:
-        """Why its state does not allow the other command."""
+        """The message for a form that would pause a paused limit, or resume a running one."""
         return f"{self.key} is {'paused already' if self.is_paused else 'not paused'}."
 
     def request(self, actor: str, reason: str) -> admin_pb2.SetRateLimitRequest:

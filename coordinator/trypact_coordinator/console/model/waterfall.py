@@ -63,7 +63,8 @@ class Bar:
     failures: list[int] = field(default_factory=list)
     # The next scheduled call; 0 without one.
     next_at: int = 0
-    # At least the number of `failures`, because the timeline omits repeated failures.
+    # The number of failed calls. It can exceed `len(failures)`, because the timeline omits repeated
+    # failures.
     failed_calls: int = 0
 
     @property
@@ -91,7 +92,7 @@ class Row:
     branch: admin_pb2.BranchDetail
     bars: list[Bar]
     tone: Tone
-    # The text in place of the bars, if there are none.
+    # The text that is shown in place of the bars if the branch has had no call.
     without_calls: str
 
     @property
@@ -173,7 +174,7 @@ class _Calls:
         self._compensated_first = self._order_of_compensation(tx)
 
     def _order_of_compensation(self, tx: admin_pb2.TransactionDetail) -> dict[str, set[str]]:
-        """Return the later saga steps of each saga step. Other Cancels wait for no branch."""
+        """Return, for each saga step, the later saga steps that are compensated before it."""
         steps = [each.id for each in tx.branches if each.kind == transaction_pb2.BRANCH_KIND_SAGA]
         after = {branch.id: branch.after for branch in tx.branches}
         followers: dict[str, set[str]] = {branch_id: set() for branch_id in after}

@@ -42,7 +42,7 @@ class _Target(NamedTuple):
 
     text: CommandText
     tx: admin_pb2.TransactionDetail
-    # None if that state does not allow the command.
+    # None if the transaction's state does not allow the command.
     command: admin_pb2.AllowedCommand | None
 
 

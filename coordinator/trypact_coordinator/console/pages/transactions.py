@@ -94,7 +94,7 @@ async def _with_xid(api: AdminApi, text: str) -> admin_pb2.TransactionSummary | 
     except AdminApiError as error:
         if error.status == "UNAUTHENTICATED":
             raise
-        # The search reports an outage by itself.
+        # The search that follows will meet the same outage and report it.
         return None
     return outcome_of_one_key(shown.attempts[::-1] or [shown.transaction.summary])
 
@@ -129,7 +129,8 @@ async def _count_views(api: AdminApi, reading: Reading) -> dict[str, str]:
     counts = {view: f"{total:,}" for view, total in totals.items() if total}
     # One after another, because the coordinator limits concurrent searches.
     for view in (each for each in _COUNTED_VIEWS if each not in totals):
-        # Only on a page does the coordinator tell waiting transactions from failing ones.
+        # The coordinator's count of waiting transactions includes failing ones; only a page is
+        # exact.
         size = PAGE_SIZE if view == "waiting" else 1
         found, _ = await _find(api, [VIEWS[view][1], reading.filter], size, is_counted=True)
         if found.transactions or found.remaining:
@@ -138,7 +139,7 @@ async def _count_views(api: AdminApi, reading: Reading) -> dict[str, str]:
 
 
 def _count_text(found: _Found, *, is_rest_exact: bool) -> str:
-    """Return the number of matches, or the bound of it that is certain."""
+    """Return the number of matches as text, or a bound if the exact number is unknown."""
     listed = len(found.transactions)
     total = listed + found.remaining
     if found.remaining >= REMAINING_COUNT_MAX:

@@ -7,7 +7,8 @@ const INTERVAL_MS = 2000;
 const INTERVAL_AFTER_FAILURES_MS = 5000;
 const NO_RESPONSE = "The coordinator does not respond. This page is not up to date.";
 const SELECTED = "This page is not updated while rows or text are selected.";
-// The server recognises an update by this header, so it is sent before there is an ETag.
+// The server recognises an update by the header If-None-Match, so even the first update needs a
+// value for it.
 let etag = '""';
 let failures = 0;
 let isLeaving = false;
@@ -29,7 +30,7 @@ function hasSelection(parts) {
     || (!selection.isCollapsed && parts.some((part) => selection.containsNode(part, true)));
 }
 
-// Unlike a reload, this does not send a form again.
+// Loads the page with a GET request, because a reload would send a form again.
 function loadAgain() {
   isLeaving = true;
   location.replace(location.href.split("#")[0]);
@@ -53,7 +54,7 @@ async function update() {
   parts.forEach((part, index) => replaceContent(part, latest[index]));
 }
 
-// Each fold stays open or closed, and the same control keeps the focus.
+// Replaces a live part, and keeps each fold open or closed, and the focus on the same control.
 function replaceContent(part, latest) {
   for (const fold of part.querySelectorAll(".fold")) {
     latest.querySelector(`#${fold.id}`)?.toggleAttribute("open", fold.open);
@@ -70,7 +71,7 @@ function identityOf(control) {
   return [control.tagName, control.getAttribute("href"), control.value, form, fold].join();
 }
 
-// An update may have replaced the control, or removed it.
+// Focuses the current copy of a control, because an update may have replaced or removed it.
 function focusCopyOf(control) {
   const controls = [...document.querySelectorAll("main :is(a, button, input, summary)")];
   const copy = controls.find((each) => identityOf(each) === identityOf(control));

@@ -59,7 +59,7 @@ class SqlCluster(ABC):
         return [_member(row) for row in await self._fetch("read_members", {})]
 
     async def last_heartbeat(self, term_id: str) -> int:
-        # The check of the history waits for it, so it must not depend on a further connection.
+        # The check of the history waits for this read, so it must not need a further connection.
         async with self._renewing():
             return await self._writer.last_heartbeat(term_id)
 

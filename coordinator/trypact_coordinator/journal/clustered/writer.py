@@ -196,7 +196,8 @@ class Writer(ABC):
         }
         self.new_shards = [self.epoch * _NEW_SHARDS + number for number in range(_NEW_SHARDS)]
         self.next_shard = cycle(self.new_shards)
-        # First, because a takeover of shards shortens the wait for locks in its commit.
+        # The ids are saved first, because taking over shards shortens the lock timeout of this
+        # commit.
         await self._save_term_ids()
         await self._join(member, self.new_shards)
         held = [shard for (shard,) in await self.run_named("held_shards")]
@@ -204,7 +205,7 @@ class Writer(ABC):
         return Term(self._owner, self.epoch, self._incarnation, time, self.batch, shards, *loss)
 
     async def _save_term_ids(self) -> None:
-        """Keep the ids beyond the end of their leases. The caller has locked the term."""
+        """Save the term ids, so that they outlast their leases. The caller has locked the term."""
         stored = _term_ids(await self.run_named("objects", kind=TERMS))
         recent = {epoch: id_ for epoch, id_ in stored.items() if epoch >= self.epoch - _TERMS_KEPT}
         recent |= {row[0]: row[1] for row in await self.run_named("term_ids")}

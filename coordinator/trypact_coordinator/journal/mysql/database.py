@@ -187,7 +187,10 @@ class MysqlDatabase(Database):
         return connection
 
     async def _require_scheme(self, host: str) -> None:
-        """Raise JournalUnavailable if a rejection has this cause. Vitess can show any version."""
+        """Raise JournalUnavailable unless the URL begins with vitess:// exactly for Vitess.
+
+        The check uses a variable that only Vitess has, because Vitess can report any version.
+        """
         driver = await self._log_in(host, "trypact check")
         async with MysqlConnection(driver, self, host) as connection:
             try:

@@ -83,7 +83,8 @@ SELECT kind, "key", content FROM objects;
 SELECT content FROM objects WHERE kind = :kind AND "key" = :key;
 
 -- name: last_attachments
--- For each xid with attachments but without a closed transaction. The progress may be NULL.
+-- The number of the last attachment of each xid that has attachments, but no closed transaction.
+-- The progress may be NULL.
 SELECT a.xid, a.number, t.progress
 FROM (SELECT xid, max(number) AS number FROM attachments GROUP BY xid) AS a
 LEFT JOIN transactions AS t ON t.xid = a.xid

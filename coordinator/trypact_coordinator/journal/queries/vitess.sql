@@ -3,7 +3,7 @@
 -- `transactions` and `outcomes` must be one route, or it could miss a row that is being pruned.
 
 -- name: write_lease
--- It must be the first statement, so that its shard commits first.
+-- This must be a commit's first statement, so that the shard with the lease commits first.
 UPDATE coordinators SET writes = %(number)s
 WHERE epoch = %(lease_epoch)s AND writes >= %(acknowledged)s AND writes < %(number)s;
 SELECT (SELECT 1 UNION ALL SELECT 1 FROM DUAL WHERE row_count() = 0);
@@ -74,7 +74,7 @@ ON DUPLICATE KEY UPDATE
     epoch = if(epoch < VALUES(epoch), VALUES(epoch), NULL), number = 0, is_taken_over = false;
 
 -- name: begin_marks
--- The marks of a new term show the loss of all earlier commits.
+-- Losing any earlier commit would also lose the new term's marks, so those of ended terms can go.
 UPDATE last_marks SET number = 0 WHERE epoch = %(lease_epoch)s;
 DELETE FROM last_marks WHERE epoch < %(lease_epoch)s
     AND epoch NOT IN (SELECT epoch FROM coordinators UNION SELECT holder FROM shards);
@@ -97,7 +97,7 @@ SELECT epoch, number FROM last_marks WHERE number >= 0;
 SELECT epoch, count(*), min(number) FROM marks GROUP BY epoch;
 
 -- name: is_marked
--- The lock makes it read past the snapshot of its transaction.
+-- A locking read returns the current row, instead of the row in the transaction's snapshot.
 SELECT 1 FROM last_marks WHERE epoch = %(epoch)s LOCK IN SHARE MODE;
 
 -- name: newest_marked_epoch

@@ -51,7 +51,8 @@ def append(connection: sqlite3.Connection, epoch: int, rows: Sequence[Row]) -> b
         if error.sqlite_errorcode == sqlite3.SQLITE_CONSTRAINT_TRIGGER:
             raise OwnershipLost from error
         raise
-    # The term, each row, the labels of the new transactions, and the attachments of the others.
+    # The statement changes the term, each row, the labels of each new transaction, and the
+    # attachments of the other transactions.
     further = [len(row.labels) if row.is_first else bool(row.attachment) for row in rows]
     expected = 1 + len(rows) + sum(further)
     return connection.total_changes - changes_before == expected

@@ -13,7 +13,8 @@ from time import monotonic
 
 from trypact_coordinator.journal.sqlite.connection import OWNER_BYTES, SQL
 
-# The hash of the journal's incarnation, which is a key, and the number of the batch.
+# The hash of the journal's incarnation, and the number of the batch. The incarnation is hashed
+# because it is a secret key.
 _FORMAT = struct.Struct("!32sQ")
 # A busy coordinator stores the number this often, for the case that it is killed.
 _INTERVAL_S = 1.0
@@ -60,7 +61,7 @@ class Watermark:
         return hashlib.sha256(incarnation.encode()).digest(), batch
 
     def _stored_batch(self, incarnation: bytes) -> int:
-        """Return 0 if the lock file has no batch of this incarnation."""
+        """Return the batch number in the lock file; 0 if it has none for this incarnation."""
         stored = os.pread(self._lock, _FORMAT.size, OWNER_BYTES)
         is_own = len(stored) == _FORMAT.size and stored.startswith(incarnation)
         return int(_FORMAT.unpack(stored)[1]) if is_own else 0

@@ -63,7 +63,8 @@ class Affinity:
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.DEREGISTRATION_WAIT_MS_MAX / 1000):
-                    # The last instance gets further Tries until its successor has registered.
+                    # A participant's last instance gets new Tries until its successor has
+                    # registered.
                     while keys := self._open_at(address):
                         await self._wait_until_settled(keys)
         finally:

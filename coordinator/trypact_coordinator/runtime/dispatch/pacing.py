@@ -34,13 +34,14 @@ from trypact_coordinator.runtime.dispatch.shared_rate import LATE_US, SharedRate
 
 # The interval at which waiting calls are checked for a wake, a decision and a changed limit.
 REVIEW_US = 500 * MILLISECOND
-# For admission control, a pause counts as this long a wait.
+# Admission control assumes that a call under a paused limit would wait this long.
 PAUSE_US = 60 * SECOND
 # The delay of a postponed call, before its jitter. Half of the minimum is long enough for an
 # eviction. A raised rate reaches all calls after the maximum.
 POSTPONED_US_MIN = 10 * SECOND
 POSTPONED_US_MAX = 300 * SECOND
-# It also grows with the age of the queue, so that a large backlog is not loaded again and again.
+# The delay also grows with the age of the queue, up to this value, so that a large backlog is not
+# loaded again and again.
 _BY_AGE_US_MAX = 60 * SECOND
 
 
@@ -56,7 +57,7 @@ class Sender(Protocol):
         ...
 
     def is_too_long(self, calls: int, call: Call | None) -> bool:
-        """Return whether a call that follows so many others must wait in the journal."""
+        """Return whether a call with this many calls ahead of it must wait in the journal."""
         ...
 
 
@@ -69,7 +70,7 @@ class _Waiting:
     branch_id: str = ""
     call: Call | None = None
     replay: asyncio.Future[None] | None = None
-    # The state from which its lane was derived, and until when that lane is right.
+    # The transaction from which the call's lane was derived, and until when that lane is valid.
     ranked_for: Transaction | None = None
     ranked_until: int = 0
 
@@ -241,7 +242,7 @@ class Pacing:
         return min((each.free_at for each in pacers if each and each.per_second), default=NEVER)
 
     def requested_call_at(self, *, with_first_calls: bool) -> int:
-        """Return the same for the limits for which a woken call waits, or a first call.
+        """Return `next_call_at` only for the limits with a woken call, or with a first call.
 
         Retries and other polls never count, because they can keep a queue filled for ever.
         """
@@ -298,7 +299,7 @@ class Pacing:
             self._postpone(pacer, lane, waiting, now, round(_delay_us(pacer, lane, now) * jitter))
             return
         pacer.add(lane, waiting, now)
-        # With a backlog, a timer that is due soon sends the call.
+        # Otherwise the queue's timer is due soon and sends the call.
         if len(pacer) == 1 or queue.timer_at > now + CATCH_UP_US:
             self._send_due(queue, now)
 
@@ -347,7 +348,8 @@ class Pacing:
         branch = tx.branch(waiting.branch_id) if tx else None
         now, limit = self._clock.now(), self.limits.of(lane.action)
         if waiting.replay:
-            # Its caller asks again.
+            # The replay is not queued again, because `wait_for_turn` times out and its caller
+            # retries.
             return
         if tx is None or branch is None or not is_waiting(branch, lane.operation, waiting.attempt):
             return
@@ -410,7 +412,8 @@ class Pacing:
                 available = shared.available(now) if shared else math.inf
                 requests = pacer.send_next(send, now, available) if available else None
                 if requests is None:
-                    # Nothing reports that an instance has capacity again.
+                    # If all lanes are blocked, the timer polls, because no event reports free
+                    # capacity.
                     next_at = now + CATCH_UP_US if available else NEVER
                     break
                 if shared:
@@ -427,7 +430,8 @@ class Pacing:
             self._loop.call_later((at - now) / SECOND, self._on_timer, queue, at)
 
     def _send(self, pacer: Pacer[_Waiting], now: int, lane: Lane, waiting: _Waiting) -> Release:
-        # An operator's new rate applies at once, although the next review adopts it.
+        # After an operator has changed the rate, no call leaves until the next review has adopted
+        # it.
         limit = self.limits.of(lane.action)
         if limit is None or (limit.key, limit.per_second) != (pacer.name, pacer.per_second):
             return Release.BLOCKED

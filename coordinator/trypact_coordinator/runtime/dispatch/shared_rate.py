@@ -24,7 +24,8 @@ from trypact_coordinator.runtime.dispatch.pacer import Pacer, Rank, duration_us
 
 log = Logger(__name__)
 
-# A call that is later than this would come too close to those of the next block.
+# A call may leave at most this long after its time, or it would come too close to the calls of the
+# next block.
 LATE_US = 100 * MILLISECOND
 # A block has at least one call, and otherwise lasts at most this long. Calls that a caller waits
 # for get longer blocks, so that they precede the backlog of another coordinator.
@@ -40,7 +41,7 @@ _RETRY_S = 1.0
 @dataclass(slots=True)
 class _Block:
     begins_at: int
-    # That of its last call.
+    # The instant after which the block's last call may no longer be sent.
     expires_at: int
     # The requests that are left.
     requests: int

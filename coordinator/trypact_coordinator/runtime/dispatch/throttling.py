@@ -33,7 +33,7 @@ class Throttle:
 
     def __init__(self, calls_max: int) -> None:
         self.limit = InFlightLimit(calls_max)
-        # The slots that rejected calls still keep, and those of retries among them.
+        # The slots that rejected calls still keep, and how many of these calls were retries.
         self.gaps = 0
         self.retry_gaps = 0
 

@@ -140,7 +140,11 @@ class FenceIds:
     async def call_fence[AnswerT](
         self, request: FenceRequest[AnswerT], endpoint: Endpoint, timeout_ms: int
     ) -> AnswerT | Unknown:
-        """Send a request. The answer shows an earlier fence, so that no row of it is replayed."""
+        """Send a request to a fence, with the fence's id.
+
+        The answer includes the time at which the fence has replaced an earlier one, so that the
+        rows of the earlier fence are not replayed.
+        """
         name, send = fence_of(request.participant, request.database), self._transport.call_fence
         answer = await send(replace(request, fence_id=self.id_of(name)), endpoint, timeout_ms)
         if isinstance(answer, Unknown) and (found := answer.fence_id):

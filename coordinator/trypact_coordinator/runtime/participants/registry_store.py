@@ -68,7 +68,8 @@ class RegistryStore:
             renewed_at = instance.renewed_at if instance.draining or instance.has_lapsed else now
             self._directory.put(replace(instance, renewed_at=renewed_at), registers=True)
         for participant in self._participants.values():
-            # Otherwise each subscription would seem new, and its registrations would wait.
+            # Otherwise each loaded subscription would seem new, and registrations would wait for
+            # it.
             participant.subscribed_at = max(i.registered_at for i in participant.instances.values())
         return instances
 

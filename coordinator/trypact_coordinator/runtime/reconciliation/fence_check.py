@@ -57,7 +57,7 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 log = Logger(__name__)
 
 _FIRST_RETRY_S = 0.25
-# So many attempts fit into the time for which a transaction waits for its further fences.
+# This many attempts to read a fence fit into `FenceWait.timeout_us`.
 _ATTEMPTS_IN_TIMEOUT = 5
 _PENDING = (
     FenceStatus.TRY_PENDING,
@@ -105,12 +105,14 @@ class FenceCheck:
         self._on_loss = on_loss
         self.wake = asyncio.Event()
         self._term = Term("", 0, "", 0, 0)
-        # The oldest coordinator that is known to run, and whether an older one has a lease.
+        # The epoch of the oldest coordinator that is known to run, and whether this coordinator is
+        # the oldest with a lease.
         self._running_epoch = 0
         self._is_oldest = False
-        # By the name of the fence, as the journal last had them.
+        # The unread fences by their names, as last read from the journal.
         self._unread: dict[str, UnreadFence] = {}
-        # Each ends with the names of the fences to read instead of its own.
+        # The running reads, by the name of the fence. The read of a participant with several
+        # databases returns the names of their fences, which are then read in its place.
         self._reads: dict[str, asyncio.Task[Sequence[str]]] = {}
         self._turns: dict[str, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(DATABASES_AT_ONCE)
@@ -197,10 +199,10 @@ class FenceCheck:
         )
 
     def _without(self, finished: dict[str, Sequence[str]], stored: UnreadFences) -> UnreadFences:
-        """Remove the fences that are read, and those of starts beside a running coordinator."""
+        """Remove the fences that were read, or were listed while an older coordinator ran."""
         fences = {k: v for k, v in stored.fences.items() if v.epoch <= self._running_epoch}
         for name, replacements in finished.items():
-            # Otherwise another coordinator has read the fence, or has stored an earlier time.
+            # An entry that has changed was read by another coordinator, or has an earlier time.
             if name in fences and fences[name] == self._unread[name]:
                 fences = _with_unread(fences, replacements, fences.pop(name))
         return replace(stored, fences=fences)
@@ -228,7 +230,8 @@ class FenceCheck:
             if answer.failure is Failure.NO_HANDLER:
                 break
             if answer.failure is Failure.INVALID_ANSWER:
-                # It may never serve Inspect, or a gateway may have answered for it.
+                # This counts as an answer, because the participant may never serve Inspect, or a
+                # gateway may have answered for it.
                 self._on_answer(name)
             if self._has_timed_out and not has_warned:
                 has_warned = True

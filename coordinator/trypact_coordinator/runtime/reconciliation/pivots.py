@@ -62,7 +62,8 @@ class PivotCloser:
         pivot = unanswered_pivot(tx)
         if pivot is None or tx.frozen or tx.is_in_doubt:
             return None
-        # The status does not show whether a row has an answer, or was closed. Only a skip does.
+        # The status does not show whether a finished row has an answer or was closed. The answer to
+        # a skip shows it, and a skip with the row's own decision changes nothing.
         found = _DECISION_OF_ROW.get(await self._read_status(tx, pivot))
         if found and not (row := await self._skip(tx, pivot, found)).closed:
             return await self._apply_answer(tx, pivot, row)

@@ -77,7 +77,7 @@ class Pruner:
             "audit": _Table(self._prune_audit, settings.audit_retention_ms),
         }
         self._restarted_at = 0
-        # The duration of the slowest page since then.
+        # The duration of the slowest page since the last restart from the oldest row.
         self._slowest_page_us = 0
         self._page_size = settings.sweep_page_size
         # False if the last round has found nothing to delete.

@@ -73,7 +73,10 @@ class OtherMachines:
         self.names = names
 
     async def _find(self) -> list[str]:
-        """Name those with a heartbeat after a refused connection, which a killed worker lacks."""
+        """Return the names of the coordinators that refuse connections but still send heartbeats.
+
+        A killed worker of this machine refuses connections too, but sends no further heartbeat.
+        """
         membership = self._coordinator.membership
         others = membership.running_others()
         self._reached_epochs &= {each.epoch for each in others}

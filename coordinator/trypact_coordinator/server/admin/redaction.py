@@ -30,7 +30,7 @@ def redact(data: bytes, keys: Sequence[str]) -> bytes:
     try:
         shown = json.loads(data, object_pairs_hook=mask)
     except ValueError, RecursionError:
-        # Its fields cannot be checked.
+        # The secret fields of another format cannot be found, so all of it is masked.
         return MASK.encode()
     return json.dumps(shown, ensure_ascii=False).encode(errors="replace") if is_masked else data
 

@@ -68,7 +68,7 @@ def allowed_commands(
     `paused_limits` names the paused rate limits for which a Cancel would wait.
     """
     if tx.frozen:
-        # Trying it could raise the error that has frozen the transaction.
+        # No command is tried on a frozen transaction, because that could raise its error again.
         return [_RESUME_FROZEN] if kind in (0, _RESUME_FROZEN.kind) else []
     return [
         description
@@ -139,7 +139,7 @@ def _wake(tx: Transaction, branches: list[Branch]) -> _Candidate:
 
 
 def _extend(tx: Transaction) -> _Candidate:
-    """Describe an extension, which is allowed if the shortest one is."""
+    """Describe an extension. It is listed if the core accepts the shortest possible one."""
     current_ms = (tx.deadline_at - tx.created_at) // MILLISECOND
     reserved_s = ((branch.reserved_until - tx.created_at) // SECOND for branch in tx.branches)
     most_ms = min([TIMEOUT_MS_MAX, *(1_000 * max(each, 0) for each in reserved_s)])
@@ -174,9 +174,10 @@ def _cancel(tx: Transaction, paused_limits: Sequence[str]) -> _Candidate:
 
 
 def _decisions_for_pivot(tx: Transaction) -> Iterator[_Candidate]:
-    """Describe the decisions for a failing pivot, whose calls only the command itself checks.
+    """Describe the decisions that an operator can make in place of a failing pivot.
 
-    They do not matter if its participant is retired, which the transaction does not show.
+    Only the command itself checks whether a call of the pivot may still run. That does not matter
+    if its participant is retired, which the transaction does not show.
     """
     pivot = unanswered_pivot(tx)
     if pivot is None or pivot.pending or not (pivot.stuck or (tx.paused and pivot.failures)):

@@ -30,7 +30,7 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.text import plural
 
-# No setting changes the duration of a hold.
+# The default policy suffices here, because no setting changes the duration of a hold.
 _POLICY = Policy()
 
 

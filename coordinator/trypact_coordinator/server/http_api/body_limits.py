@@ -99,7 +99,7 @@ def check_limits(body: bytes, xid: str) -> None:
     for path, raw, _ in payloads:
         if is_too_deep(bytes(raw)):
             raise LimitExceeded(path, TOO_DEEP)
-    # The parser names a field of a wrong type.
+    # A field of a wrong type is left to the parser, whose error names that field.
     with suppress(msgspec.DecodeError, UnicodeError):
         _check_description(xid, msgspec.json.decode(body, type=_Description))
 
@@ -135,7 +135,7 @@ def _parts_of(text: bytes | msgspec.Raw) -> _Parts:
     try:
         return msgspec.json.decode(text, type=_Parts)
     except msgspec.ValidationError:
-        return _Parts()  # It is no object.
+        return _Parts()  # The JSON is not an object.
 
 
 def _payloads(request: _Parts) -> Iterator[tuple[str, msgspec.Raw, int]]:

@@ -19,10 +19,12 @@ _SELECT = re.compile(rb"[\s(]*SELECT")
 _OWN_RESULT = b" /*vt+ CONSOLIDATOR=disabled */"
 # A tablet appends the statement and its values, which contain payloads, to each error.
 _STATEMENT_IN_ERROR = re.compile(r" \(CallerID: |: Sql: | during query: ")
-# No retry can send such a commit, so its record must not block the others.
+# The error for a commit past gRPC's size limit. No retry can succeed, so the record must not block
+# the other records.
 _TOO_LARGE = "message larger than max"
-# A tablet gives this reason for both of the causes below, of which only the first ends by itself.
-# So the record is treated like one whose row is locked: it is retried, and the others pass it.
+# A tablet that cannot prepare a commit gives this reason for both of the causes below, of which
+# only the first ends by itself. So the record is treated like one whose row is locked: it is
+# retried, and the others pass it.
 _NOT_PREPARED = "semi-sync is not"
 _NOT_PREPARED_CAUSES = (
     "a shard of the journal cannot prepare a commit. If a resharding is switching its traffic, "
@@ -34,13 +36,13 @@ log = Logger(__name__)
 
 
 def _with_backticks(sql: str) -> str:
-    """Vitess has no ANSI_QUOTES."""
+    """Quote the names in a query with backticks, because Vitess has no ANSI_QUOTES."""
     return _QUOTED_NAME.sub(r"`\1`", sql)
 
 
 QUERIES = {name: _with_backticks(sql) for name, sql in load_queries("mysql", "vitess").items()}
 _SQL = SQL | {name: query.encode() for name, query in QUERIES.items()}
-# Vitess ignores or rejects the other settings.
+# Only these of MySQL's session settings are sent, because Vitess ignores or rejects the others.
 _SESSION = {
     "sql_mode": "'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'",
     **{name: SESSION[name] for name in ("autocommit", "sql_safe_updates", "sql_big_selects")},
@@ -50,11 +52,12 @@ _SESSION = {
 class VitessConnection(MysqlConnection):
     """Adapts the statements and the errors of the MySQL journal to Vitess."""
 
-    # A shard without a primary, and a transaction that its tablet has ended.
+    # Vitess also reports a shard without a primary, and a transaction that its tablet has ended.
     server_gone_codes = MysqlConnection.server_gone_codes | {1105, 1317}
     # A result may have more than 10,000 rows or 16 MB only if it is streamed.
     further_settings = b"SET workload = 'olap', query_timeout = 60000"
-    # The writer sets its limits once, because each such SET would cost a request to a shard.
+    # Unlike on MySQL, a commit sets no time limits, because each such SET would cost a request to a
+    # shard. The writer sets them once for its session.
     _begin, _end = b"BEGIN", b"SET transaction_mode = 'multi'"
 
     async def apply(self, upgrade: Upgrade) -> None:

@@ -43,7 +43,8 @@ class VitessJournal(MysqlJournal):
 
     async def _add_audit(self, entries: Sequence[AuditEntry]) -> list[AuditRow]:
         if entries:
-            # Otherwise an entry could be stored without its record, and again by the retry.
+            # Without two-phase commit, an entry could be stored without its record, and again by
+            # the retry.
             await self._writer.run_named("commit_in_two_phases")
         return await super()._add_audit(entries)
 
@@ -60,16 +61,17 @@ class VitessJournal(MysqlJournal):
         )
 
     # ------------------------------------------------------------ heartbeats
-    # They need only the keyspace of the leases. Otherwise a failover or a resharding would stop the
-    # heartbeats of each coordinator that has a batch, and an idle one would end its lease.
+    # Heartbeats need only the keyspace of the leases. Otherwise a failover or a resharding would
+    # stop the heartbeats of each coordinator that has a batch, and an idle one would end its lease.
 
     async def _require_last_flushed(self) -> None:
-        """Leave this check to the marks."""
+        """Do nothing, because each batch detects lost commits by the marks on the shards."""
 
     @asynccontextmanager
     async def renewing(self) -> AsyncIterator[None]:
-        # A batch reconnects by itself, and may then keep the writer while it waits for a shard.
-        while self._write_lock.locked() and not self._is_checked:  # noqa: ASYNC110 - either ends it
+        # A batch that reconnects may then keep the writer while it waits for a shard. So the
+        # heartbeat waits only until the history is checked, or the writer is free.
+        while self._write_lock.locked() and not self._is_checked:  # noqa: ASYNC110 - two conditions
             await asyncio.sleep(_RECONNECT_POLL_S)
         async with super().renewing():
             yield
@@ -84,7 +86,8 @@ class VitessJournal(MysqlJournal):
                 if holder != self._writer.epoch:
                     raise HeldElsewhere(address or "")
             if shard not in held:
-                # The row may have been read before the last commits of its former holder.
+                # The row is read again, because the first read may precede the former holder's last
+                # commits.
                 rows = await self.fetch("stored", {"xid": xid})
         await self._require_marks()
         return await self._loaded(*rows[0][:3]) if rows else None
@@ -98,11 +101,12 @@ class VitessJournal(MysqlJournal):
                 # The check is repeated under the lease, so that the loss is reported only once.
                 await self._when_unlocked(lambda: writer.with_lease(writer.advance_marks))
             except OwnershipLost as error:
-                # The next heartbeat ends the term.
+                # The read only fails, because the next heartbeat will notice the lost lease and end
+                # the term.
                 raise JournalUnavailable(str(error)) from error
 
     async def _read_flushed(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        """Check the marks too, because the fences are cleaned up by these rows."""
+        """Read rows after a check of the marks, because fence cleanup relies on these rows."""
 
         async def read() -> Sequence[Any]:
             await self._writer.advance_marks()

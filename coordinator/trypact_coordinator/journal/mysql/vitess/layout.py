@@ -9,12 +9,13 @@ from trypact_coordinator.journal.clustered.database import Connection
 from trypact_coordinator.journal.mysql.vitess.database import QUERIES
 from trypact_coordinator.journal.schema import migrations
 
-# The xids of a coordinator's marks. Vitess's `xxhash` puts one into each sixteenth of a keyspace.
+# The xids of a coordinator's marks, the rows that show a shard's lost commits; see `writer`.
+# Vitess's `xxhash` puts one into each sixteenth of a keyspace.
 MARKS = list(map(str, (0, 1, 2, 3, 6, 7, 8, 9, 10, 11, 14, 16, 18, 22, 33, 48)))
 
 _CREATE_TABLE = re.compile(r"(?s)CREATE TABLE IF NOT EXISTS (\w+) \((.*?)\{table_options\}")
 _SCHEMA = "".join(each.sql for each in migrations("mysql")) + QUERIES["create_marks"]
-# Table -> whether it has an xid.
+# For each table of the journal, whether it has the column `xid`.
 TABLES = {name: "\n    xid " in columns for name, columns in _CREATE_TABLE.findall(_SCHEMA)}
 _GUIDE = "see docs/how-to/capacity-planning.md#sharding-the-journal-with-vitess"
 
