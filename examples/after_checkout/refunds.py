@@ -34,7 +34,7 @@ class Refund:
 
 
 CLAIM = trypact.SagaAction("shop.claim", request=Refund)
-# The request of both is the refund's id.
+# The request of these two actions is the refund's id.
 PAY_OUT = trypact.MessageAction("shop.pay_out", request=str)
 REVIEW = trypact.MessageAction("shop.review", request=str)
 

@@ -10,7 +10,7 @@ from status import Status, status
 from trypact import Call, Refuse, saga, tcc
 from trypact.fence import Effect
 
-# The request of both is the order's xid, and the result of SHIP is the payment's id.
+# The request of these two actions is the order's xid. The result of SHIP is the payment's id.
 SHIP = trypact.TccAction("shop.ship", request=str, result=str)
 CAPTURE = trypact.SagaAction("shop.capture", request=str)
 

@@ -14,7 +14,7 @@ from trypact import Call, Refuse, errors, saga, tcc
 from trypact.fence import Effect
 
 MONTHLY_CENTS = 900
-# It is long, because the renewals of one run wait for the rate limit together.
+# A renewal's timeout is long, because the renewals of one run wait for the rate limit together.
 TIME_TO_RENEW_S = 3600
 # The periods that have begun, and have no row yet. Each is counted from the first day, so that a
 # subscription from January 31 is due on the last day of February, and then on March 31.

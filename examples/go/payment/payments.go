@@ -38,7 +38,7 @@ func (s shop) pay(ctx context.Context, effect trypact.Effect, call orderCall) (P
 }
 
 func closeOrRefund(ctx context.Context, effect trypact.Effect, call orderCall) error {
-	// A creation that is still on its way must find a closed payment.
+	// A missing payment is created and closed, in case a Try's request is still on its way.
 	payment, err := findOrCreate(ctx, effect, call)
 	if err != nil {
 		return err
@@ -60,7 +60,7 @@ func refund(ctx context.Context, effect trypact.Effect, payment Payment) (err er
 		if payment.Refunds >= refundsMax {
 			return trypact.Refuse("refunds_failed")
 		}
-		// The key of a failed refund would only replay its response.
+		// Each refund needs a new key, because an old key would replay the failed refund.
 		key := fmt.Sprintf("%s/refund/%d", effect.Branch, payment.Refunds)
 		payment, err = post(ctx, payment.path()+"/refund", nil, key)
 	}

@@ -7,7 +7,7 @@ import { closeOrRefund, pay, refundAgain } from "./provider.js";
 import { app } from "./routes.js";
 import { pool, shop } from "./shop.js";
 
-// A fifth below a provider's 100 requests a second. A Cancel sends up to three requests.
+// The limit is 80% of the provider's 100 requests a second. A Cancel sends up to three.
 const rateLimit = { name: "provider", perSecond: 80, requests: 3 };
 shop.external().saga(Pay, { try: pay, cancel: closeOrRefund, rateLimit });
 shop.external().message(RefundAgain, { deliver: refundAgain, rateLimit });

@@ -70,7 +70,7 @@ export async function pay(effect: Effect, call: Call<Order>) {
 }
 
 export async function closeOrRefund(effect: Effect, call: Call<Order>) {
-  // A creation that is still on its way must find a closed payment.
+  // A missing payment is created and closed, in case a Try's request is still on its way.
   const page = (await call.tryResult<Page | null>()) ?? (await create(effect, call));
   const payment = await read(effect, page.id);
   if (payment.status === "open" || payment.status === "transferring") {
@@ -84,7 +84,7 @@ export async function closeOrRefund(effect: Effect, call: Call<Order>) {
 async function refund(effect: Effect, { id, status, refunds }: Payment) {
   if (status === "paid") {
     if (refunds >= REFUNDS_MAX) throw new Refuse("refunds_failed");
-    // The key of a failed refund would only replay its response.
+    // Each refund needs a new key, because an old key would replay the failed refund.
     const key = `${effect.branch}/refund/${refunds}`;
     ({ status } = await post(effect, `/payments/${id}/refund`, key));
   }

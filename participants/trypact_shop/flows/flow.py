@@ -182,7 +182,7 @@ def refusal(outcome: trypact.Outcome) -> Refused:
     )
     if not outcome.branches:
         return Refused(by, "expired", "it was not confirmed in time")
-    # The reason of a failed branch is not for the buyer.
+    # The reason of a failed branch is technical, so the buyer gets a general text.
     if outcome.failed_branch_id:
         return Refused(by, "failed", "try again later")
     if outcome.refusal is None:

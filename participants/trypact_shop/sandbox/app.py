@@ -104,7 +104,8 @@ class Gateway:
         except (Invalid, Conflict) as error:
             if not _is_browser(request):
                 raise
-            # A Conflict is a double click or an old page, and the next page shows the status.
+            # A Conflict is not shown: it is a double click or an old page, and the next page shows
+            # the status.
             if isinstance(error, Invalid):
                 return await self._show_cashier(request, status_of(error), problem=error)
         trade = self.trades.get(number, now)

@@ -56,7 +56,7 @@ class FormTokens:
 @dataclass(slots=True)
 class _Submission:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    # After a success: the next page, and its notice.
+    # After a success: the address of the next page, and its notice.
     location: str = ""
     notice: dict[str, Any] = field(default_factory=dict)
 

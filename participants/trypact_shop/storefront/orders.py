@@ -52,7 +52,7 @@ class Orders(Pages):
     def __init__(self, site: Site, payment_url: str) -> None:
         super().__init__(site)
         self._payment_url = payment_url
-        # Each returns the notice that confirms it.
+        # The forms that change an order. Each function returns the notice that confirms its change.
         self._changes: dict[str, Callable[[Visit, order_pb2.Order], Awaitable[str]]] = {
             "retry": self._retry,
             "cancel": self._cancel,

@@ -100,7 +100,7 @@ class Shopping(Pages):
         return visit.redirect("/cart", "The cart is updated.", is_toast=True)
 
     async def _show_retry(self, visit: Visit) -> Response:
-        """Show the checkout of a rejected retry. Without its form, the list has the order."""
+        """Show the checkout again after a rejected retry, or the list of orders without a form."""
         return await self._show_checkout(visit) if visit.form else visit.redirect("/orders")
 
     async def _show_checkout(self, visit: Visit) -> Response:

@@ -21,7 +21,7 @@ class Area:
     """The pages that share a sign-in.
 
     Attributes:
-        prefix: of the paths of its pages.
+        prefix: the beginning of the paths of its pages.
         home: the path of its first page.
     """
 

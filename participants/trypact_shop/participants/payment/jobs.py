@@ -123,7 +123,7 @@ class GatewayPublisher(TopicPublisher):
         try:
             await gateway.refund(row.out_trade_no, number, row.amount_cents, row.paid_cents)
         except RefundPending as pending:
-            # Unlike an outage, this result does not delay the other refunds.
+            # This is `Sent` and no error, because an outage would also delay the other refunds.
             return Sent(str(pending))
         except RefundRefused as error:
             text = f"The payment gateway refused the refund (code {error}). No money was refunded"

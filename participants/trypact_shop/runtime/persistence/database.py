@@ -56,7 +56,7 @@ MYSQL = ("mysql", "mariadb")
 LONG_BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *MYSQL)
 LONG_TEXT = Text().with_variant(mysql.MEDIUMTEXT(), *MYSQL)
 
-# The engine for reads of each engine for MySQL.
+# For each engine for MySQL, the second engine that serves its reads.
 _READERS: WeakKeyDictionary[Engine, Engine] = WeakKeyDictionary()
 
 _URL_FORMS = (

@@ -43,7 +43,8 @@ class SqlStorage:
     error: ClassVar[type[Exception]] = SQLAlchemyError
 
     tables: MetaData
-    # Those with a table in `tables`. Unlike MetaData, they can upgrade an existing one.
+    # The outboxes and inboxes with a table in `tables`. Unlike MetaData, they can upgrade an
+    # existing table.
     boxes: Sequence[Outbox | Inbox] = ()
 
     def embedded(self, folder: Path, name: str) -> str:

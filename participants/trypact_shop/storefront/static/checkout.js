@@ -33,7 +33,8 @@ async function loadPrice() {
   const page = new DOMParser().parseFromString(response?.ok ? await response.text() : "", "text/html");
   const { buyer = form.dataset.buyer, offer } = page.getElementById(form.id)?.dataset ?? {};
   if (buyer !== form.dataset.buyer) {
-    // A reload would offer the cart and the balance of another account. The server explains this.
+    // The form is submitted so that the server explains the change of account. A reload would
+    // silently offer the cart and the balance of that other account.
     form.append(Object.assign(document.createElement("input"), { type: "hidden", name: "update" }));
     form.submit();
     return false;
@@ -66,7 +67,8 @@ form.addEventListener("submit", async (event) => {
     event.preventDefault();
     updatePrice();
   } else if (pricing) {
-    // A click on "Place order" can itself leave the amount, whose price has not arrived yet.
+    // The order waits for the new price, because the click on "Place order" may itself have left
+    // the amount field.
     event.preventDefault();
     if (await pricing) form.querySelector("#place")?.click();
   }

@@ -34,7 +34,8 @@ function poll(update, delayMs) {
   setTimeout(() => (isLeaving || document.hidden ? next() : update().finally(next)), delayMs());
 }
 
-// The hidden fields include the version of an order, which its forms must have.
+// Returns the text by which two versions of a part are compared. It includes the hidden fields,
+// because they have the order's version, which its forms need.
 function stateOf(part) {
   const copy = part.cloneNode(true);
   copy.querySelectorAll(".problem, textarea, [name=form_token]").forEach((each) => each.remove());

@@ -215,7 +215,8 @@ class OrderChanges:
             if not pieces and order.status == order_pb2.ORDER_STATUS_CLOSED:
                 return order, None
             if version and order.version != version:
-                # An earlier refund of all pieces has left none, so this is no duplicate of it.
+                # A refund of all pieces leaves none, so a request with `pieces` 0 is never a
+                # duplicate of one.
                 key = refund_key(order_id, version, pieces, goods)
                 if not (pieces and (xid := await RefundOrder.find(self._client, key))):
                     raise _outdated(order, version)

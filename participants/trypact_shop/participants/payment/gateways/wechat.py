@@ -160,7 +160,8 @@ class WeChatPay:
         except _Rejected as error:
             result = error.code
         if result == "PROCESSING":
-            # The gateway has only accepted the request, and can still close it.
+            # The result is queried, because the gateway has only accepted the refund, and can still
+            # close it.
             try:
                 result = str(
                     (await self._call("GET", f"{_REFUNDS}/{out_request_no}")).get("status")

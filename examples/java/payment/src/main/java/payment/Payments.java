@@ -49,7 +49,7 @@ class Payments {
 
   Call.Accepted closeOrRefund(Call<Order> call, Effect effect) {
     Page stored = call.tryResult(PAY);
-    // A creation that is still on its way must find a closed payment.
+    // A missing payment is created and closed, in case a Try's request is still on its way.
     String id = stored == null ? create(call, effect).id() : stored.id();
     Payment payment = provider.read(id);
     return switch (payment.status()) {
@@ -79,7 +79,7 @@ class Payments {
       if (payment.refunds() >= REFUNDS_MAX) {
         throw new Refuse("refunds_failed");
       }
-      // The key of a failed refund would only replay its response.
+      // Each refund needs a new key, because an old key would replay the failed refund.
       payment = provider.refund(payment.id(), effect.branch() + "/refund/" + payment.refunds());
     }
     return payment.status().equals("refunding") ? call.pending() : call.ok();

@@ -28,7 +28,7 @@ public class ShopApplication {
       shop.tcc(PLACE, actions::insertOrder, actions::markPaid, actions::markCancelled);
       shop.external().saga(PAY, payments::pay, payments::closeOrRefund);
       shop.external().message(REFUND_AGAIN, payments::refundAgain);
-      // A fifth below a provider's 100 requests a second. A Cancel sends up to three requests.
+      // The limit is 80% of the provider's 100 requests a second. A Cancel sends up to three.
       RateLimit rate = RateLimit.of("provider", 80).requests(3);
       shop.rateLimit(PAY, rate).rateLimit(REFUND_AGAIN, rate);
     };
