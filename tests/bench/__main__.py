@@ -197,7 +197,7 @@ def with_other_cases(results: BenchmarkResults, page: Path) -> BenchmarkResults:
 def write(results: BenchmarkResults, page: Path) -> None:
     page.parent.mkdir(parents=True, exist_ok=True)
     results_file.save(results, page.with_suffix(".json"))
-    # The page shows the saved figures, which are rounded.
+    # The results are loaded again, so that the page shows the saved figures, which are rounded.
     results = results_file.load(page.with_suffix(".json"))
     plots.draw(results, page.parent)
     page.write_text(render(results))

@@ -20,7 +20,7 @@ from tests.bench.transfer.loads import USUAL, describe, title
 # Against the last release.
 COUNT_RATIO_MAX = 1.05
 RATE_RATIO_MIN = 0.97
-# A load and the last release -> the multiple of its rate that the next release has to reach.
+# For a load and the last release, the multiple of that release's rate that the next has to reach.
 RATE_GAINS_MIN = {("plain, 64 clients", "0.9.0"): 1.1, ("plain, saga, 1 client", "0.9.0"): 1.1}
 # An order on PostgreSQL with any share of refusals.
 BASKET_ROUND_TRIPS_MAX = 1.5
@@ -32,11 +32,12 @@ CHECKOUT_RATIOS_MIN = {
 }
 # The rate of a shop in one process, as a multiple of the rate of that shop on DBOS.
 ONE_PROCESS_RATIO_MIN = 1.15
-# The figures that have their budget with an async view too.
+# The loads and baselines whose budget also applies to the checkout with an async view.
 ASYNC_CHECKOUTS = {("64 clients", "DBOS")}
 # The loads of Go and Spring on PostgreSQL that must be as fast as in the last release.
 LIBRARY_FORMS = ("", "hot", "saga")
-# A sold-out batch runs its refused calls twice, to prove that none has caused another's refusal.
+# The lowest rate of sold-out batches, as a ratio. A sold-out batch runs its refused calls twice, to
+# prove that none has caused another's refusal.
 SOLD_OUT_BATCH_RATIO_MIN = 0.6
 # Below this multiple of today's plain handlers, batches on MySQL would not be worth their code.
 MYSQL_BATCH_RATIO_MIN = 1.5
@@ -46,11 +47,11 @@ PLAIN_RATIO_MIN = 1.15
 # The CPU for an item at ten times the usual size, as a multiple of that at the usual size.
 SCALING_RATIO_MAX = 1.5
 _SEARCH_MS_MAX = {names.FREQUENT_LABEL: 200.0, names.OLD_LABEL: 200.0, names.ORDER_NUMBER: 300.0}
-# A feature and its larger size -> the CPU for one item at that size.
+# For a feature and its larger size, the most CPU that one item may take at that size.
 FEATURE_CPU_MS_MAX = {
     (names.TENANTS, 200): 15.0,
     (names.BULK, 3_000): 5.0,
-    # That is 0.1 s for the longest chain.
+    # This allows 0.1 s for the longest chain, which has 256 steps.
     (names.CORE, 250): 100 / 256,
     **{
         (f"{name}{server}", 500_000): most
@@ -65,7 +66,7 @@ SOLD_OUT_RATIOS_MIN = {"go": 1.5, "plain": 1.3}
 # No loss, with the tolerance of the counts. Equal rates would miss a limit of 1 by chance.
 NO_LOSS_RATIO_MIN = 0.95
 RECORDS_MAX = 3.0
-# In the relay and the coordinator together.
+# The most CPU for one event, in the relay and the coordinator together.
 EVENT_CPU_MS_MAX = 5.0
 OVERLOAD_RATIOS_MIN = {"coordinator": 0.8, "slow participant": 0.9}
 # The open transactions for which the memory has a budget.
@@ -218,7 +219,7 @@ def _plain_handlers(results: BenchmarkResults) -> Iterator[Budget]:
 
 
 def scaling_budgets(results: BenchmarkResults) -> Iterator[Budget]:
-    # No user calls the core, whose chain is also a part of the feature "cancelled chain".
+    # The core alone has no budget, because the feature "cancelled chain" includes its work.
     for one in (each for each in results.features if each.feature != names.CORE):
         name = f"{one.feature}, {one.interface}: CPU at the larger size / at the usual size"
         most = 1.0 if one.feature == names.METRICS else SCALING_RATIO_MAX

@@ -67,7 +67,7 @@ def measure(processes: Processes, size: int, keys: int) -> Backlog:
         )
         rate = size / (time.perf_counter() - began)
         usage.end()
-        # Each event has one copy.
+        # Each event and its one copy are delivered.
         assert database.execute(_DELIVERED).fetchone() == (2 * size,)
     cpu_ms = (usage.cpu_ms[name] / size for name in ("relay", "coordinator", "database"))
     return Backlog(size, keys, rate, *cpu_ms)

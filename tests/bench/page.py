@@ -36,7 +36,7 @@ def render(results: BenchmarkResults) -> str:
     parts = [text.introduction]
     for section in text.sections:
         parts += _case(section, by_title.get(section.title))
-    # Such as the soak test, which only a run with `--out` writes.
+    # Tables without a section follow, such as the soak test's, which only `--out` writes.
     published = {one.title for one in text.sections}
     for table in (one for one in tables if one.title not in published):
         parts += [f"## {table.title}", *_figures(table)]

@@ -312,7 +312,7 @@ class Scaling(msgspec.Struct, frozen=True):
     size: int
     usual: Cost
     large: Cost
-    # The median ratio of their CPU in a round.
+    # The median ratio of the CPU at the two sizes, over the rounds.
     ratio: float
 
 

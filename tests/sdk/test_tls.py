@@ -164,7 +164,7 @@ async def test_client_needs_a_certificate_if_the_coordinator_names_an_authority(
 
 async def test_http_server_uses_the_certificate_and_its_replacement(folder: Path) -> None:
     context = ssl.create_default_context(cafile=folder / "ca.pem")
-    # Python's default.
+    # Python's default context has this flag, so the certificate must pass its checks.
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     async with coordinator(folder, http_listen="127.0.0.1:0") as running_server:
         url = running_server.http_url

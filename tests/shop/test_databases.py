@@ -47,7 +47,7 @@ def test_read_raises_an_error_of_sqlalchemy_when_mysql_ends_its_connection(
     mariadb_url: str,
 ) -> None:
     engine = open_database(mariadb_url, MetaData())
-    # After the pool's test of the connection.
+    # The connection is closed just after the pool has tested it, so that the read fails.
     event.listen(reading(engine), "checkout", lambda connection, *_: connection.close(), once=True)
 
     with pytest.raises(SQLAlchemyError), reading(engine).connect() as connection:

@@ -126,7 +126,7 @@ def test_browser_pays_a_part_from_the_balance_and_goes_back_through_the_checkout
     expect(page.get_by_role("status")).to_have_text("Your order is placed.")
     expect(page.locator("main")).to_contain_text("¥5.50 to pay")
     while page.url != "about:blank":
-        # Raises an error for the response to a POST request.
+        # Going back would raise an error if a page were the response to a POST request.
         page.go_back()
     goods.wait_for_stock((9, 1, 0))
 
@@ -178,7 +178,7 @@ def test_browser_keeps_the_input_of_the_checkout_when_the_price_changes_or_the_p
     expect(note).to_be_focused()
     page.reload()
     expect(amount).to_have_value("2")
-    # The click leaves the amount, so it precedes the new price.
+    # The click takes the focus from the amount, so it comes before the new price arrives.
     amount.fill("3")
     page.get_by_role("button", name="Place order").click()
 

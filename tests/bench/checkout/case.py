@@ -97,7 +97,7 @@ class Shop:
     orders_url: str
     # The ports of the stock and the wallet if they serve HTTP, or in one process their databases.
     services: list[str] = field(default_factory=list)
-    # Of an embedded coordinator.
+    # A session in the journal's database, if the shop has an embedded coordinator.
     journal: Session | None = None
     # View -> its process and its port.
     order_services: dict[str, tuple[ServerProcess, str]] = field(default_factory=dict)

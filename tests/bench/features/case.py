@@ -137,12 +137,13 @@ OPERATIONS = (
     _command("tx causes", reads_all=True),
     _command("tx stuck", reads_all=True),
 )
-# These take long enough for one turn, and the last one empties the journal.
+# These operations are long enough to be measured in one turn. The last one empties the journal.
 MAINTENANCE = (
     _command("journal verify", reads_all=True),
     Operation("`journal prune`", "command line", _THOUSAND, operations.prune),
 )
-# While calls wait for a rate limit. The item does not grow with the queue.
+# These reads are measured while calls wait for a rate limit. Their item does not grow with the
+# queue.
 QUEUE_READS = (
     _command("participant list"),
     _console("list of participants", "/participants"),
@@ -209,7 +210,7 @@ def _transactions(
     summaries = []
     with contextlib.ExitStack() as stack:
         sizes = (feature.size, FACTOR * feature.size)
-        # The services depend on the size if that counts subscribers or tenants.
+        # Each size needs its own services only if the size counts subscribers or tenants.
         sites = [
             _start(feature, Site(processes, stack, options=feature.options), size)
             for size in sizes[: 1 + bool(feature.unit)]
@@ -320,7 +321,7 @@ def _read_turns(
         operation.run(site, size / 1000)
         return site.costs[-1]
 
-    # The first turn of a read opens connections and compiles templates.
+    # The first turn is dropped, because it opens connections and compiles templates.
     return [each[-rounds:] for each in in_turns(cells, turn, rounds + 1)]
 
 

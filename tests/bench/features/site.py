@@ -101,7 +101,7 @@ class Site(Deployment):
         return count
 
     async def until_indexed(self, rows: int) -> None:
-        """Wait until the search index has all but the newest block of so many transactions."""
+        """Wait until the search index has all but the newest block of this many transactions."""
         query = "SELECT coalesce(sum(transaction_count), 0) FROM search_index WHERE bucket = 0"
         await until(
             lambda: self._journal.execute(query)[0][0] >= rows - BLOCK_TRANSACTIONS,
@@ -150,7 +150,7 @@ class Site(Deployment):
 
 def server_ms(pid: int) -> float:
     """Return the CPU of a server with its sessions or workers."""
-    # The children that have ended are in its fields `cutime` and `cstime`.
+    # The CPU of the children that have ended is in the server's fields `cutime` and `cstime`.
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return cpu_ms(pid, with_children=True) + 10 * (int(fields[13]) + int(fields[14]))
 

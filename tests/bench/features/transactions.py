@@ -161,7 +161,7 @@ async def check_of_changed_rows(site: Site, client: Initiator, size: int) -> Non
 
 
 async def check_of_old_rows(site: Site, client: Initiator, size: int) -> None:
-    """The fence has so many thousand rows of earlier transactions."""
+    """Measure the check of a fence that has `size` thousand rows of earlier transactions."""
     site.in_fence(_OLD_ROWS.format(count=1000 * size))
     site.in_fence("VACUUM ANALYZE trypact_fence")
     await client.execute(_branches(1, "tcc", "shop.take", _order))

@@ -151,8 +151,8 @@ def blocking_fence(url: str) -> SqlAlchemyFence:
     if url.startswith("mysql:"):
         url = url.replace("mysql:", "mysql+pymysql:")
         return SqlAlchemyFence(create_engine(url, pool_size=8, isolation_level="READ COMMITTED"))
-    # The pool tests each idle connection that it hands out. In the order of 0.9.0, the number of
-    # these round trips would depend on how many connections a bank happened to open at startup.
+    # The pool tests each idle connection that it hands out, and 0.9.0 hands out the oldest. The
+    # number of these round trips would then depend on how many connections a bank has opened.
     options = {"pool_use_lifo": True} if os.environ.get("BANK_IS_COUNTED") else {}
     return SqlAlchemyFence(postgresql_engine(url, **options))
 

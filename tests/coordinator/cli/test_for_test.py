@@ -35,7 +35,7 @@ class Shop:
     def __init__(self, http: httpx.AsyncClient) -> None:
         self.http = http
         self.paid: set[str] = set()
-        # By xid, verb and operation.
+        # The number of calls for each xid, verb and operation.
         self.calls: Counter[tuple[str, str, str]] = Counter()
 
     async def respond(self, request: web.Request) -> web.Response:

@@ -43,7 +43,7 @@ async def prepare(harness: Harness, name: str) -> None:
     """Start the transaction x in a state that allows a command."""
     if name in ("retry", "skip-branch"):
         await execute_until_stuck(harness, "x")
-        # A retry leaves its call in flight.
+        # The next Confirm is held, so that the call of a retry stays in flight.
         harness.participant.hold("money", "Confirm")
         return
     await place_unpaid_order(harness)

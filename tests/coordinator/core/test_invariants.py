@@ -145,7 +145,7 @@ def test_planted_bug_violates_its_invariant(message: str, monkeypatch: pytest.Mo
 
 
 def test_pivot_that_succeeds_during_a_doubt_excludes_cancel() -> None:
-    """No call could settle that pivot, so the transaction would freeze again at each resume."""
+    """After a Cancel, no call could settle the pivot, so each resume would freeze it again."""
 
     def after(tx: Transaction, *events: Event) -> Transaction:
         for event in events:

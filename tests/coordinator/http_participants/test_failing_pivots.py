@@ -26,7 +26,7 @@ async def test_pivot_stays_open_after_a_response_that_hides_a_running_handler(
     deployment: Deployment, service: Service, first: Respond, later: Respond
 ) -> None:
     await deployment.add(service.url, "--action refund:saga")
-    # Only a call to a URL that has responded is sent again at once.
+    # This call comes first, because only a URL that has responded gets an immediate resend.
     await deployment.client.execute("pay", USE)
     service.script["x", "try"] = [first, *[later] * 1_000]
     pivot = trypact.saga("limits.refund", {}, pivot=True)

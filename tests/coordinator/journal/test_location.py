@@ -62,7 +62,7 @@ async def test_sqlite_journal_that_was_restored_in_place_records_its_loss(
     shutil.copy(backup, path)
     assert "was it restored from a backup?" in await loss_at_start(f"sqlite:///{path}")
 
-    # The old lock file does not concern a new journal.
+    # A new journal at this path must not be compared with the old lock file.
     path.unlink()
     assert await loss_at_start(f"sqlite:///{path}") == ""
 

@@ -313,7 +313,7 @@ async def test_coordinator_that_has_waited_for_a_migration_begins_no_lease(
     monkeypatch.setattr(lock, "remove_stale_lock", migrate)
     assert "newer trypact" in await open_error(url, SchemaMismatch)
 
-    # The statement of 0.9.0, which does not check the version again. Only MySQL rejects it.
+    # This is the insert of 0.9.0, which does not check the version again. Only MySQL rejects it.
     columns = "epoch, id, name, address, coordinators.release, timeline, is_confirmed"
     with suppress(*ERRORS):
         execute(url, f"INSERT INTO coordinators ({columns}) VALUES (9, '', '', '', '', '', false)")
@@ -605,7 +605,7 @@ async def test_galera_acknowledges_aborted_commits_only_if_statements_are_joined
 
 @pytest.mark.mariadb
 async def test_coordinators_that_add_one_object_have_one_winner_with_snapshot_isolation() -> None:
-    """This setting is MariaDB's default since 11.6.2."""
+    """`innodb_snapshot_isolation` is MariaDB's default since 11.6.2."""
     server = MariaDbServer({"innodb-snapshot-isolation": "ON"})
     async with AsyncExitStack() as stack:
         stack.callback(server.remove)

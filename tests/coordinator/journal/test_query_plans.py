@@ -179,7 +179,7 @@ async def test_statements_read_few_pages_when_tables_have_grown_since_analyze(
         return sessions[-1]
 
     monkeypatch.setattr(Database, "connect", connect_and_listen)
-    # A search by label reads so many rows to choose its index, however large the table is.
+    # A search by label reads this many rows to choose its index, however large the table is.
     monkeypatch.setattr(sql_journal, "FEW_ROWS", 5)
     journal = PostgresJournal(postgres_url)
     async with await AsyncConnection.connect(postgres_url, autocommit=True) as admin:

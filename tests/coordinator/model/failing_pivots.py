@@ -137,7 +137,7 @@ class FailingPivotModel(Model):
                 yield intended, Pending()
 
     def apply(self, n: int, operation: Operation, fence: Fence) -> Iterator[tuple[Fence, Answer]]:
-        # `_lost_calls` has the late requests of the pivot.
+        # The pivot is left out here, because `_lost_calls` models its late requests.
         return iter(()) if n == self.pivot else super().apply(n, operation, fence)
 
     def _lost_calls(self, world: World) -> Iterator[tuple[str, World]]:

@@ -36,7 +36,7 @@ CALL_TICKS = 2
 DEADLINE_TICKS = 3
 LOST_CALL_TICKS = 1
 POLICY = Policy(
-    # The model has no time of the decision.
+    # Holds after a Cancel are off, because the model does not keep the time of the decision.
     compensation_hold_ms=0,
     call_timeout_ms=CALL_TICKS,
     lost_pivot_call_ms=LOST_CALL_TICKS,

@@ -124,7 +124,7 @@ async def test_later_batch_of_a_running_coordinator_is_no_loss(fixture: Fixture)
 async def test_later_batch_of_a_coordinator_that_has_just_stopped_is_a_loss_only_after_a_restore(
     is_restored: bool,
 ) -> None:
-    """In a rolling restart, it stops before the first heartbeat of the new coordinator."""
+    """In a rolling restart, the old coordinator stops before the new one's first heartbeat."""
     store = SharedStore()
     old, new = MemoryJournal(store), MemoryJournal(store)
     await old.open("old", term_id="old")

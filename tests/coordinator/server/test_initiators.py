@@ -248,7 +248,7 @@ async def test_every_method_rejects_invalid_xid(harness: Harness, method: str, x
     name = f"TransactionService{method}Request" if method == "Try" else f"{method}Request"
     request = getattr(initiator_pb2, name)(xid=xid)
     if method == "ReportBranch":
-        # It would otherwise be a wake, which accepts any xid.
+        # Without an operation, the request would be a wake, which accepts any xid.
         request.operation = 1
 
     with pytest.raises(Exception, match="xid") as raised:

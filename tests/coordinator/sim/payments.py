@@ -59,7 +59,7 @@ class PaymentOracle(Oracle):
         tx = self.durable(xid)
         pay = tx and tx.branch(PAY)
         if tx and pay and pay.pending and not (tx.decided or tx.paused or pay.in_flight):
-            # Either the record that made the call due, or the answer of a call that followed it.
+            # The journal has the record that made the call due, or the answer of a later call.
             wait_us = pay.due_at - self.store.now_us() - self.clock_set_back_us
             is_due = wait_us <= WAKE_INTERVAL_US + self.clock_set_forward_us
             self.check(is_due, "wake", f"{xid} is paid and woken, but polled in {wait_us} us")

@@ -72,7 +72,7 @@ class LimitOracle(PaymentOracle):
         if site in LIMITED and not (self.clock_set_back_us or self.clock_set_forward_us):
             self._sent_us[site].append(now_us)
             count = sum(at > now_us - SECOND for at in self._sent_us[site])
-            # Without a shared journal, each term begins with a call.
+            # The bound allows one more call for each term, because a new term may send at once.
             most = PER_SECOND * (SECOND + LATE_US) // SECOND + terms
             self.check(count <= most, "rate", f"{site} has got {count} calls in a second")
 
@@ -126,7 +126,7 @@ class RateLimited(Payments):
 
     def __init__(self, seed: int, jobs: int = 4, fault_rate: float | None = None) -> None:
         super().__init__(seed, jobs, fault_rate)
-        # A limit lets the retries of a poisoned participant delay its healthy calls.
+        # No participant is poisoned, because under a limit its retries would delay healthy calls.
         self.poisoned = None
         # In the other runs, memory is so scarce that calls wait in the journal.
         self._has_rush = self.rng.random() < 0.5

@@ -15,7 +15,7 @@ from tests.coordinator.sim.deploys import LAPSE_S, Site, run
 pytestmark = pytest.mark.usefixtures("silent_log")
 
 TCC = BranchSpec("b", Kind.TCC, "bank.both")
-# Only the instances of the new release serve it.
+# Only the instances of the new release serve this action.
 SAGA = BranchSpec("b", Kind.SAGA, "bank.book")
 WAIT_S = limits.DEREGISTRATION_WAIT_MS_MAX / 1000
 

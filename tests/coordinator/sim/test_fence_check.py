@@ -66,7 +66,7 @@ class Site:
         self.answers: dict[str, Answer] = {}
         self.calls: list[str] = []
         for name in "abc":
-            # Its heartbeat never lapses.
+            # The last heartbeat lies in the future, so that the instance never lapses.
             self.store.put(Instance(name, "1", name, (("do", tuple(Kind)),), 2 * T0))
 
     async def start(self) -> None:

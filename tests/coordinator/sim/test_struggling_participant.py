@@ -39,7 +39,7 @@ async def execute(
 def test_reconnect_ends_back_off_but_no_requested_delay(
     postponed: BranchSpec, reconnecting: str
 ) -> None:
-    # Of the same kind, because a message would wait for a Confirm.
+    # The failing branch has the same kind, because a message would wait for a Confirm.
     failing = replace(
         postponed, id="failing", action=postponed.action.replace("bank", reconnecting)
     )

@@ -11,7 +11,7 @@ from tests.sdk.embedded.workers import Site
 
 @pytest.fixture(autouse=True)
 def runtime_folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    # The path of a Unix socket has at most 107 bytes.
+    # The folder is not `tmp_path`, because the path of a Unix socket has at most 107 bytes.
     with tempfile.TemporaryDirectory() as folder:
         monkeypatch.setenv("XDG_RUNTIME_DIR", folder)
         yield Path(folder)
@@ -28,7 +28,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 @pytest.fixture
 def cluster(site: Site, postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> Site:
     """An installation whose workers each have a coordinator."""
-    # A busy machine must not cost a lease.
+    # The lease is long, so that a busy machine does not make a coordinator lose it.
     monkeypatch.setenv("TRYPACT_LEASE", "30s")
     site.journal = postgres_url
     return site

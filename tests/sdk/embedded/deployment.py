@@ -41,7 +41,7 @@ class Deployment:
     """One installation of the shop.
 
     Attributes:
-        statuses: of all responses; 0 counts the requests without one.
+        statuses: the number of responses with each status; 0 counts the requests without one.
     """
 
     def __init__(self, books: Books, journal: str, folder: Path) -> None:

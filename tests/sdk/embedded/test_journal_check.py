@@ -70,7 +70,7 @@ def execute_in(url: str, sql: str) -> None:
 
 
 def worker(site: Site, journal: str, fence: Any, *created: SqlAlchemyFence, **options: Any) -> Any:
-    """Its startup creates the tables of these fences, so the journal finds an empty database."""
+    """Run a web worker whose startup creates the fences' tables, after the journal's."""
 
     @asynccontextmanager
     async def lifespan(_) -> AsyncIterator[None]:

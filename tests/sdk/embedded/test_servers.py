@@ -171,7 +171,7 @@ async def test_child_of_a_killed_worker_keeps_neither_the_journal_nor_the_addres
 
     await shop.pay(unpaid)
     await shop.audit()
-    # A listener in the child would get every second connection.
+    # The check is repeated, because a listener in the child would get every second connection.
     for _ in range(12):
         assert await has_journal(shop.address, shop.journal)
     assert (await cli.run("token", "list", server=shop.address)).code == 0

@@ -149,7 +149,7 @@ def test_valid_call_is_accepted_when_the_handler_writes_before_it_refuses(
     create(inventory, 20)
     send = with_handler(inventory, take_or_return_refusal, takes)
 
-    # The batch, its refused calls, its accepted calls, and each refused call alone.
+    # The runs are the batch, its refused calls, its accepted calls, and each refused call alone.
     assert send(1, 2, 99, 3) == (["ok", "ok", "short", "ok"], [4, 2, 2, 1, 1])
     assert send(99, 4) == (["short", "ok"], [2, 2, 1, 1])
     assert balances(inventory) == [(10, 0)]
@@ -170,7 +170,7 @@ def test_refusals_share_a_commit_when_the_handler_has_not_written_for_them(
     send = with_handler(inventory, take_if_free, takes)
 
     assert send(1, 98, 99) == (["ok", "short", "short"], [3, 2, 1])
-    # After such refusals, the first run is counted.
+    # After a batch with several refusals, the first run counts its writes, so it needs no rerun.
     assert send(97, 98, 99) == (["short"] * 3, [3])
     assert send(1, 2) == (["ok", "ok"], [2])
     assert send(98, 99) == (["short"] * 2, [2, 2])

@@ -106,7 +106,7 @@ def test_psycopg_rejects_commits_without_a_round_trip_of_its_own(
     with connection_class.connect(postgres_address, cursor_factory=cursors) as connection:
         fence = PsycopgFence(lambda: contextlib.nullcontext(connection))
         fence.create_tables()
-        # Until psycopg has prepared the claim.
+        # These calls make psycopg prepare the claim, which then takes the fast path.
         for number in range(connection.prepare_threshold + 2):
             run_call(fence, CALL._replace(xid=f"{number}"), lambda *_: b"")
         with pytest.raises(psycopg.Error, match="a handler must not commit"):

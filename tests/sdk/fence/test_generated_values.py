@@ -37,7 +37,7 @@ from tests.sdk.fence.stock import open_store
 from tests.support.calls import answer_one, run_effect
 
 NUMBERS = itertools.count(1)
-# It stands still during a call, as a clock in whole seconds usually does.
+# The clock stands still during a call, as a clock in whole seconds usually does.
 CLOCK = SimpleNamespace(seconds=1_800_000_000)
 Shard = Enum("Shard", "A B C D E F G")
 

@@ -91,7 +91,7 @@ def test_fence_discards_a_new_connection_after_a_transient_error(route: Route) -
     check_recovery(route)
 
 
-# That pool has opened its connection already.
+# psycopg's pool is left out, because it has opened its connection already.
 @pytest.mark.parametrize(
     "route", [*MYSQL_FAMILY, *(name for name in POSTGRES if name != "psycopg pool")], indirect=True
 )
@@ -186,7 +186,7 @@ def test_probe_for_vitess_is_repeated_after_an_outage(proxied: tuple[Engine, Pro
 
 
 def test_routines_set_sync_wait_on_a_galera_node_of_mysql(mysql_url: str) -> None:
-    """Two variables of MySQL stand in for those of Percona XtraDB Cluster: ON, and even."""
+    """Two variables of plain MySQL, with suitable values, stand in for those of Galera."""
     script = routines.script("mysql", "plain").replace("wsrep_on", "unique_checks")
 
     with closing(Session(mysql_url)) as session:

@@ -181,7 +181,7 @@ def test_duplicate_try_has_the_expiry_until_its_confirm(shop: Shop) -> None:
     assert shop.run("try", lambda handle: reserved) == reserved
     assert shop.run("try") == reserved
     shop.run("confirm", lambda handle: b"")
-    # With the expiry, a coordinator whose journal was restored would cancel a confirmed branch.
+    # The expiry is gone now. With it, a restored coordinator would cancel a confirmed branch.
     assert shop.run("try") == Ok(b"7")
 
 

@@ -21,7 +21,7 @@ EVICTS = {"maxmemory": "1gb", "maxmemory-policy": "allkeys-lru"}
 EVERY_SECOND = {"appendfsync": "everysec"}
 NO_CONFIG = {"user": "default on nopass ~* &* +@all -config"}
 HIDDEN = {"user": "default on nopass ~* &* +@all -info"}
-# (settings, durable=, a part of the refusal or None)
+# For each server: its settings, the argument `durable`, and a part of the refusal or None.
 SERVERS = {
     "no append-only file": (NO_FILE, False, "set appendonly to yes"),
     "no append-only file, declared": (NO_FILE, True, None),

@@ -140,7 +140,7 @@ def test_statement_handler_derives_the_ids_of_its_trigger_and_runs_alone(session
 
     assert answer_many(bank, [first, second]) == [RUN_INDIVIDUALLY] * 2
     assert remove_events(session) == []
-    # In one round trip, and then as a replay in a transaction.
+    # The call is answered in one round trip, and then as a replay in a transaction.
     for answer in (
         lambda: answer_many(bank, [first])[0],
         lambda: answer_one(bank, first._replace(is_replay=True)),

@@ -314,7 +314,7 @@ def test_first_members_of_neighbouring_collections_cause_no_deadlock(bank: Bank)
 
 @pytest.mark.parametrize("key", [1, 2], ids=["with members", "empty"])
 def test_lock_after_an_earlier_read_loses_no_member(bank: Bank, key: int) -> None:
-    """On MySQL, that read begins the snapshot from which the collection is loaded."""
+    """On MySQL, the earlier read begins the snapshot from which the collection is loaded."""
 
     def handler(orm: Orm) -> None:
         orm.get()

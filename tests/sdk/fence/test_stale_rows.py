@@ -290,7 +290,7 @@ def test_lock_of_a_rolled_back_savepoint_is_not_trusted(bank: Bank) -> None:
 
 @on(ALL)
 def test_handler_loses_no_update_after_an_earlier_read(bank: Bank) -> None:
-    """On MySQL, that read begins the snapshot, so a later lock does not refresh plain reads."""
+    """On MySQL, the earlier read begins the snapshot, which a later lock does not refresh."""
 
     def handler(orm: Orm) -> None:
         orm.get(2)

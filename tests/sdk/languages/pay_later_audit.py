@@ -62,7 +62,8 @@ class Audit:
                     await self._shop.start(victim)
                 else:
                     await asyncio.to_thread(_kill, victim)
-                    victim.start()  # A server ends with the thread that has started it.
+                    # It starts in this thread, because a server ends with its starting thread.
+                    victim.start()
                     # Without TLS, Java's driver for MySQL needs an earlier login of its account.
                     victim.execute("SELECT 1")
 

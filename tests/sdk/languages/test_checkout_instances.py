@@ -121,7 +121,7 @@ async def renew_the_authority(shop: SecureShop) -> None:
     context = ssl.create_default_context(cafile=renewed / "ca.pem")
     await until(lambda: can_connect(shop.to_coordinator.target, context), period_s=0.1)
 
-    # As PowerShell saves it.
+    # The file is saved as PowerShell does, in UTF-16 with CRLF.
     shop.trusted.write_text((renewed / "ca.pem").read_text(), "utf-16", newline="\r\n")
     await order_on_new_connections(shop)
     shop.trusted.write_bytes(shop.trusted.read_bytes()[:200])

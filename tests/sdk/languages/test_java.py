@@ -113,7 +113,8 @@ def test_java_library_passes_its_own_tests_with_spring_boot_3(
 ) -> None:
     """Only the tests are compiled again, because applications get the jar built with Boot 4."""
     wallet.build()
-    (tmp_path / "tests").symlink_to(ROOT / "tests")  # It has the cases that all languages share.
+    # The tests read the cases that all languages share.
+    (tmp_path / "tests").symlink_to(ROOT / "tests")
     project = tmp_path / "sdk/java"
     shutil.copytree(wallet.LIBRARY, project, ignore=shutil.ignore_patterns("target"))
     shutil.unpack_archive(wallet.library_jar(), project / "target/classes", "zip")

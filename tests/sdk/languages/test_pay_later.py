@@ -192,7 +192,7 @@ async def duplicate_and_late_webhooks(shop: Shop) -> None:
     reads = shop.reads(order)
 
     assert await shop.call_webhook(order.xid) == 204
-    shop.sql(f"DELETE FROM trypact_fence WHERE xid = '{order.xid}'")  # as the cleanup does
+    shop.sql(f"DELETE FROM trypact_fence WHERE xid = '{order.xid}'")  # as the fence's cleanup does
     assert await shop.call_webhook(order.xid) == 204
 
     assert (shop.ending(order), shop.reads(order)) == (PAID, reads)
@@ -417,7 +417,8 @@ async def paid_after_the_withdrawal(shop: Shop, card: str = "good") -> Order:
 
 async def refund_that_fails_while_pending(shop: Shop) -> None:
     order = await paid_after_the_withdrawal(shop, "slow_refund")
-    shop.payment(order).card = "lost"  # So only the order's own Cancel can refund again.
+    # Without webhooks, only the order's own Cancel can refund again.
+    shop.payment(order).card = "lost"
     await shop.finish_at_the_bank(order, fails=True)
     await shop.call_webhook(order.xid)
     await shop.until_settled(order)
@@ -688,7 +689,7 @@ async def test_no_order_fails_while_one_coordinator_is_lost(
     async def lose_a_coordinator() -> None:
         await until(lambda: len(shop.orders) > 2 * BUYERS)
         shop.processes["first"].signal(fault)
-        # The load balancer tries it again twice in this time.
+        # In this time, the load balancer tries the lost coordinator twice more.
         await last_for(25)
 
     async def buy() -> None:

@@ -114,7 +114,7 @@ async def cluster(request: pytest.FixtureRequest, postgres_url: str) -> AsyncIte
     journal_url = request.getfixturevalue(f"{request.param}_server").create_database()
     async with Site(postgres_url, journal_url, coordinators=3, is_strict=True) as site:
         await site.open()
-        # The first calls of a process are slow, so their requests would arrive together.
+        # These orders warm the services up, whose slow first requests would arrive together.
         for language in LANGUAGES:
             for number in range(3):
                 await buy(site, language, "pay", f"{language}-first-{number}", number)
@@ -134,7 +134,7 @@ async def test_declared_rate_avoids_each_429_in_bursts_at_three_coordinators(clu
         slowest_s, _ = await asyncio.gather(
             buy_each_second(cluster, language, "pay", 30), send_bursts(language)
         )
-        # The simulator's tests bound this wait on virtual time.
+        # The wait is only printed, because the simulator's tests bound it on virtual time.
         print(f"{language}: the slowest buyer has waited {slowest_s:.1f} s")
 
     await for_each_language(attack)
@@ -183,7 +183,7 @@ async def test_pause_outlasts_a_kill_and_a_deadline_without_cancelling_a_paid_or
 async def test_undeclared_rate_leaves_no_message_stuck_and_cancels_no_order(cluster: Site) -> None:
     async def attack(language: str) -> None:
         orders = await send_burst(cluster, language, "notify", "backlog", 200)
-        # No 429 has slowed the first calls yet. On two cores, they can delay a Try for its budget.
+        # The buyers start later, because until the first 429 the backlog can use up a Try's budget.
         account = cluster.accounts[language]
         await until(lambda: len(account.orders("notify")) >= 60, seconds_max=DRAIN_MAX_S)
         slowest_s = await buy_each_second(cluster, language, "charge", 25)

@@ -103,7 +103,7 @@ async def test_stream_whose_server_is_down_is_not_taken_for_missing(cluster):
     async with asyncio.timeout(SECONDS_MAX), await connect_nats(urls, **QUICKLY) as client:
         stream, publisher = None, JetStreamPublisher(client.jetstream())
         while stream is None:
-            # Until the servers have elected a leader.
+            # Creating the stream fails until the servers have elected a leader.
             with contextlib.suppress(NatsError):
                 stream = await client.jetstream().add_stream(name="orders", subjects=[TOPIC])
         await delivered(publisher, Message(TOPIC, 1))

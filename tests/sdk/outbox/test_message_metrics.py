@@ -27,7 +27,7 @@ from tests.support.waiting import SECONDS_MAX, until
 AGE = "trypact_outbox_oldest_message_age_seconds"
 DEAD_IN_OUTBOX = "trypact_outbox_dead_messages"
 SKIPPED = "trypact_outbox_skipped_events"
-# Only `trypact outbox relay` exports it.
+# Only `trypact outbox relay` exports this gauge.
 OPEN = "trypact_outbox_open_messages"
 DEAD_IN_INBOX = "trypact_inbox_dead_messages"
 

@@ -130,7 +130,7 @@ async def test_redis_subscription_blocks_for_less_than_the_socket_timeout(
 
 
 class CancellationLosingRedis(Redis):
-    """Swallows a cancellation after sending."""
+    """A client that swallows a cancellation after it has sent a command."""
 
     losing = ""
     sent: asyncio.Event

@@ -66,7 +66,7 @@ class World:
             return self.shop.outbox.entries(connection, states or OPEN_STATES, limit=1_000)
 
     async def relay_until_open(self, count: int, relay: Relay | None = None) -> None:
-        """Relay until only so many rows are open."""
+        """Relay until only this many rows are open."""
 
         async def is_done() -> bool:
             has_progressed = await (relay or self.relay).flush()

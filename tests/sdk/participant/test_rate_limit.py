@@ -57,7 +57,7 @@ def test_add_command_has_the_rate_limits_of_external_steps_too(payments: Partici
 
 
 async def test_advance_moves_a_rate_limit() -> None:
-    # One call in 200 s.
+    # This rate allows one call in 200 s.
     reminders = StandIn("mail.remind", rate_limit=RateLimit("smtp", 0.01, requests=2))
     counts = []
     async with Environment([reminders]) as env:

@@ -117,7 +117,7 @@ async def test_calls_of_a_revoked_instance_go_to_the_others(scene: Scene, reserv
     for xid in ("first", "second"):
         await scene.harness.begin(xid)
         await scene.harness.try_(branch(payload=b"{}"), xid)
-    # As after a restart of the coordinator.
+    # The coordinator forgets which instance has run each Try, as after a restart.
     scene.harness.coordinator.affinity.endpoints.clear()
     commit = initiator_pb2.CommitRequest(xid="second", branch_ids=["b"], wait_until=DECIDED)
     await scene.harness.transactions.Commit(commit)

@@ -334,7 +334,7 @@ async def test_async_external_try_is_cancelled_at_its_deadline(tmp_path: Path) -
         async def cancel(self, call: Call[Any], effect: Effect) -> None:
             ran.append(effect.state)
 
-    # The first has no time left. A later one has, even on a busy machine.
+    # The first call has no time left. One of the later calls has time, even on a busy machine.
     for left_s in (0, 0.05, 1, 10):
         with pytest.raises(TimeoutError, match="used up the call's timeout"):
             await answer_async(bank, call_with(Operation.TRY, 100 + left_s))

@@ -36,7 +36,7 @@ _SECONDS_MAX = 180
 _CELL = "a"
 _LOOPBACK = ("--bind-address=127.0.0.1", "--grpc-bind-address=127.0.0.1")
 _ACCOUNTS = ("app", "appdebug", "allprivs", "dba", "filtered", "repl")
-# Those of Vitess's config/mycnf that its tablets rely on.
+# The settings of Vitess's config/mycnf on which its tablets rely.
 _MYSQL_SETTINGS = {
     "gtid-mode": "ON",
     "enforce-gtid-consistency": "ON",

@@ -88,7 +88,8 @@ def test_order_ships_after_an_operator_has_cancelled_its_failing_capture(tmp_pat
 
         shop.trypact("tx", "pause", xid, "--reason", "checking")
         cancel = partial(shop.trypact, "tx", "cancel", xid, "--for-pivot", "--reason", "checked")
-        wait_until(cancel, ignoring=(AssertionError,))  # It fails while a call is running.
+        # The command fails while a call of the pivot is running.
+        wait_until(cancel, ignoring=(AssertionError,))
         shop.trypact("tx", "resume", xid, "--reason", "decided")
 
         shop.wait_until_idle()

@@ -23,17 +23,17 @@ from tests.support.servers.programs import require
 from tests.support.servers.sql import execute
 
 ROLES = {
-    # Those of Supabase, whose migrations run as an administrator that is no superuser.
+    # Supabase's roles. Its migrations run as an administrator that is no superuser.
     "anon": "",
     "authenticated": "",
     "service_role": "BYPASSRLS",
     "authenticator": "LOGIN NOINHERIT IN ROLE anon, authenticated, service_role",
     "owner": "LOGIN CREATEROLE IN ROLE anon, authenticated, service_role",
     "storage_admin": "LOGIN NOINHERIT CREATEROLE IN ROLE authenticator",
-    # Those of another gateway.
+    # The roles of another gateway.
     "web_visitor": "",
     "gateway": "LOGIN NOINHERIT IN ROLE web_visitor",
-    # Those of services: a login, a group, a group without members, and the role of a session.
+    # The roles of services: a login, a group, a group without members, and the role of a session.
     "billing": "LOGIN",
     "writers": "",
     "member": "LOGIN IN ROLE writers",

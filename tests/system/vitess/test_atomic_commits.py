@@ -24,7 +24,7 @@ from tests.system.vitess.bank import DRIVERS, EVENTS, WAYS, Bank, Service, debit
 
 pytestmark = [pytest.mark.mysql, pytest.mark.vitess, pytest.mark.soak, pytest.mark.timeout(900)]
 
-# Django has no consumer.
+# The consumer is not tested with Django, which has none.
 CASES = [
     (way, driver) for way in WAYS for driver in DRIVERS if (way, driver) != ("consumer", "django")
 ]
@@ -123,9 +123,9 @@ def test_statement_handler_needs_replicas_only_across_shards(
 
 @each_driver
 def test_unfit_value_on_one_shard_needs_no_replica(unreplicated: Bank, driver: str) -> None:
-    """Elsewhere the catalog is read again before such a failure."""
+    """Other databases read the catalog again before such a failure, which would add a shard."""
     with closing(Service(unreplicated, driver)) as service:
-        # Each read would choose the other shard only by chance.
+        # The call is repeated, because a read would choose the other shard only by chance.
         for _ in range(5):
             answer = service.statement(unreplicated.name_on(unreplicated.shards[1]), "x" * 33)
             assert "does not fit" in answer.reason

@@ -37,7 +37,7 @@ from tests.system.vitess.keyspaces import SHARDED_TABLES, VSCHEMA, Keyspaces, on
 pytestmark = [pytest.mark.mysql, pytest.mark.vitess, pytest.mark.soak, pytest.mark.timeout(900)]
 
 APPLIED = WriteStatus.APPLIED
-# Each shard gets some of them.
+# There are enough xids for each shard to get some.
 XIDS = [f"order-{number}" for number in range(16)]
 _BLOCKED = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting for table%'"
 
@@ -341,7 +341,7 @@ async def test_prepared_commit_that_vitess_runs_again_overwrites_no_later_record
     await store(journal, later)
     assert on_server(shard, "SELECT 1 FROM _vt.redo_state")
 
-    # As after a restart of its server.
+    # The primary becomes read-only, as after a restart of its server.
     on_server(shard, "SET GLOBAL super_read_only = ON")
     control("SetWritable", shard.primary.alias, "true")
     on_server(shard, "DELETE FROM _vt.redo_state", "DELETE FROM _vt.redo_statement")
@@ -390,7 +390,7 @@ async def test_takeover_does_not_wait_for_a_locked_transaction(
 
 
 async def test_lease_of_a_coordinator_that_pauses_in_a_commit_can_be_ended(opener: Opener) -> None:
-    """Vitess's own limit is 30 s."""
+    """Without the writer's own limit, Vitess would keep the lease locked for 30 s."""
     (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
 
     before_commit(holder, partial(end_lease, successor, term))
@@ -404,7 +404,7 @@ async def test_heartbeats_continue_while_a_batch_waits_for_a_shard(
 ) -> None:
     journal, _ = await opened(opener, "a")
     await store(journal, map(created, XIDS))
-    # As after the error of a batch at the start of a resharding.
+    # The writer loses its connection, as after a batch's error at the start of a resharding.
     await journal._writer.connection.close()
 
     with locked(keyspaces.shards[0], "transactions"):

@@ -189,7 +189,7 @@ async def test_order_waits_for_the_successor_when_the_last_instance_has_stopped(
     await until(lambda: (xid, "confirm") in site.effects(), period_s=0.1)
 
 
-@pytest.mark.soak  # must decide within the second for which a deregistration waits
+@pytest.mark.soak  # The decision must come in the second for which a deregistration waits.
 async def test_stopping_instance_confirms_and_cancels_its_own_branches(
     site: Site, http: httpx.AsyncClient
 ) -> None:
