@@ -50,7 +50,7 @@ func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
 func (c *Client) rejectLaterAttempt(ctx context.Context, xid string) error {
 	for later := nextAttempt(xid); len(later) <= xidBytesMax; later = nextAttempt(later) {
 		found, err := c.find(ctx, later)
-		// The rollback has had its effect, even if this request has not left.
+		// This error would say that nothing has happened, but the rollback has had its effect.
 		if refusalCode(err) == "COORDINATOR_UNAVAILABLE" {
 			reason := "it is cancelled, but no coordinator has told whether it has a later attempt"
 			return &OutcomeUnknownError{Xid: xid, Reason: reason}
@@ -94,7 +94,7 @@ func checkKey(key string) error {
 	if key == "" {
 		return &RequestRefusedError{Code: "INVALID_ARGUMENT", Detail: "the idempotency key must not be empty"}
 	}
-	// Such a key would start a second series of attempts, and each series could confirm one.
+	// An xid with a number would start a second series of attempts, and each could confirm one.
 	if start := strings.TrimRight(key, "0123456789"); start != key && strings.HasSuffix(start, "~") {
 		detail := fmt.Sprintf("the key %q is the xid of an attempt; a key must not end in ~NUMBER", key)
 		return &RequestRefusedError{Xid: key, Code: "INVALID_ARGUMENT", Detail: detail}

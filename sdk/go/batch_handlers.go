@@ -79,7 +79,7 @@ type batchRoute[Tx any] struct {
 	run func(context.Context, Tx, []Envelope) ([]Answer, error)
 	// The last second in which a batch has failed, in Unix time.
 	failedAt atomic.Int64
-	// The last second in which the handler has published in a batch, in Unix time.
+	// The last second in which the handler has published an event in a batch, in Unix time.
 	publishedAt atomic.Int64
 	// Whether the last batch has refused several calls without a write.
 	isSoldOut atomic.Bool

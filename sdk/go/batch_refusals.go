@@ -32,7 +32,7 @@ type trial struct {
 }
 
 func (b *batch[Tx]) commitWithoutRefusedWrites(ctx context.Context, limit timeLimit, calls []incomingCall) error {
-	// Counting needs a query before the handler, which pays only if all calls are likely to be refused.
+	// Counting writes costs a query, which pays only if all calls are likely to be refused.
 	first := trial{countsWrites: b.handler.isSoldOut.Swap(false)}
 	err := b.commit(ctx, limit, calls, func(tx Tx, conn Conn) ([]Answer, error) {
 		return b.runTrial(ctx, tx, conn, &first)

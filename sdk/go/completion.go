@@ -61,7 +61,8 @@ func (p *Participant[Tx]) Complete(
 		return err
 	}
 	if key.Operation == OperationTry && string(answer.Ok) == "null" {
-		p.reportStored(ctx, fence, key) // with the provisional result, which null keeps
+		// A null result keeps the provisional result, which only the row has.
+		p.reportStored(ctx, fence, key)
 	} else {
 		p.report(ctx, key, answer)
 	}

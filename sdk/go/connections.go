@@ -61,7 +61,8 @@ func (c *greetedConn) Read(buffer []byte) (int, error) {
 	count, err := c.Conn.Read(buffer)
 	if count > 0 && !c.hasRead {
 		c.hasRead = true
-		// Unlike HTTP/1 and TLS, a frame of HTTP/2 begins with its length.
+		// Unlike HTTP/1 and TLS, a frame of HTTP/2 begins with its length, whose first byte is 0
+		// here.
 		if buffer[0] == 0 {
 			c.isGRPC.Store(true)
 			return 0, errGRPCPort

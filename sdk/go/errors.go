@@ -43,7 +43,7 @@ type RequestRefusedError struct {
 	Code   string // such as OVERLOADED or XID_CONFLICT; `trypact explain CODE` describes it
 	Detail string // the problem and its fix, for logs
 
-	// Whether Cancel has returned it.
+	// Whether [Client.Cancel] has returned this error.
 	rejectsCancel bool
 }
 

@@ -16,14 +16,14 @@ import (
 // Each operation decodes its payload again, so an UnmarshalJSON that generates an id or a time would
 // give a Cancel another value than its Try. The fence therefore keeps the Try's generated values.
 
-// A date, a time of day, or the seconds or milliseconds since 1970.
+// timePattern matches a date, a time of day, or the seconds or milliseconds since 1970.
 var timePattern = regexp.MustCompile(
 	`(^|\D)(20[2-9]\d-?[01]\d-?[0-3]\d|\d\d:\d\d:\d\d|(1[7-9]|2[01])\d{8}(\d{3})?($|\D))`)
 
 const (
-	// A longer text is a document that mentions a time.
+	// A longer text is not taken for a generated time, because it is a document that mentions one.
 	timeCharactersMax = 64
-	// The limit of trypact_generated on MySQL.
+	// The most bytes that the routine trypact_generated can store on MySQL.
 	generatedBytesMax = 60 * 1024
 )
 
@@ -120,7 +120,8 @@ func keepGenerated[P any](call Envelope, payload *P) error {
 		return err
 	}
 	var restored P
-	// A type that cannot read a value of its own MarshalJSON must still finish its branch.
+	// The error is ignored, because a type that cannot read its own MarshalJSON must still finish
+	// its branch.
 	if unmarshal(completed, &restored) == nil {
 		*payload = restored
 	}

@@ -79,7 +79,8 @@ func (p *Participant[Tx]) serveOn(listener net.Listener) (drain func()) {
 		Handler:     p,
 		ReadTimeout: 30 * time.Second,
 		IdleTimeout: 5 * time.Minute,
-		// Each TCP probe fails the TLS handshake.
+		// The server's errors are logged only for debugging, because each TCP probe fails the TLS
+		// handshake.
 		ErrorLog: slog.NewLogLogger(p.Logger.Handler(), slog.LevelDebug),
 	}
 	go func() {
@@ -96,8 +97,9 @@ func (p *Participant[Tx]) serveOn(listener net.Listener) (drain func()) {
 	}
 }
 
-// withSelfSignedTLS also returns the certificate in PEM. It is no authority, so the coordinator trusts
-// only this key, which never leaves the process and therefore needs no expiry.
+// withSelfSignedTLS wraps a listener in TLS with a new certificate, which it returns in PEM. The
+// certificate is no authority, so the coordinator trusts only this key, which never leaves the
+// process and therefore needs no expiry.
 func withSelfSignedTLS(listener net.Listener) (net.Listener, string, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -105,7 +107,8 @@ func withSelfSignedTLS(listener net.Listener) (net.Listener, string, error) {
 	}
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1),
-		// Unique, because OpenSSL looks up the certificates of a shared address by their subject.
+		// The subject is unique, because OpenSSL looks up the certificates of a shared address by
+		// it.
 		Subject:               pkix.Name{CommonName: "trypact-" + randomHex(16)},
 		NotBefore:             time.Unix(0, 0),
 		NotAfter:              time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),

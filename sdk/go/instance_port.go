@@ -86,7 +86,8 @@ func parseAdvertise(advertise string) (host, port string, err error) {
 var errAdvertise = errors.New("trypact: TRYPACT_PARTICIPANT_ADVERTISE must be the HOST or HOST:PORT " +
 	"at which the coordinator reaches this process")
 
-// instanceURL runs with the heartbeats, because the coordinator's name may not resolve at the start.
+// instanceURL returns the URL at which the coordinator calls this port. It is called with the
+// heartbeats until it succeeds, because the coordinator's name may not resolve at the start.
 func (p *instancePort) instanceURL(ctx context.Context) (string, error) {
 	host := p.host
 	if host == "" {

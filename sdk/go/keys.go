@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// Leaves room in an xid for the number of an attempt.
+// keyBytesMax leaves room in an xid for the number of an attempt.
 const keyBytesMax = 120
 
 var keyPartEscaper = strings.NewReplacer("~", "~~", "-", "~-")

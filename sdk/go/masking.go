@@ -14,13 +14,15 @@ import (
 const (
 	mask              = "***"
 	defaultSecretKeys = "password,token,secret,card,iban,cvv"
-	// A shorter value, such as the month of a card, occurs in most texts by chance.
+	// A shorter secret, such as the month of a card, is not masked, because it occurs in most texts
+	// by chance.
 	secretBytesMin = 3
 	// Databases and validators truncate and escape a value, so each piece of this length is masked.
 	pieceBytes = 8
 )
 
-// The places where databases, drivers and ORMs quote values. These may come from another payload.
+// Matches the places where databases, drivers and ORMs quote values. These values are always
+// masked, because they may come from another payload.
 var quotedValues = regexp.MustCompile(
 	`(?m)(Failing row contains |Key \([^=\n]*\)=|\[parameters: |\nparams: |dup key: ` +
 		`|Duplicate entry |ncorrect \w+ value: |invalid input (?:syntax|value) for [^:\n]*: )` +

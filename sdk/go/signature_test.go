@@ -40,7 +40,7 @@ func TestCallKeyIsValidOnlyForItsOwnParticipant(t *testing.T) {
 	p := registeredParticipant()
 	const call = `{"action": "north.sell", "operation": "try", "payload": null}`
 
-	// The participant has no handler, which is a failure after the check.
+	// The participant has no handler, so a call with a valid signature fails with 500.
 	for key, want := range map[string]int{"north's key": 500, "south's key": 401, "": 401} {
 		if got := statusOfCall(p, key, call); got != want {
 			t.Errorf("%q: got %d, want %d", key, got, want)

@@ -108,7 +108,7 @@ func TestTestPackagePaysAndExpiresOrders(t *testing.T) {
 	trypact.TCC(shop, holdSeat, func(context.Context, *sql.Tx, trypact.Call[string]) (any, error) {
 		return trypact.Reserved{ExpiresAt: time.Now().Add(time.Hour)}, nil
 	}, nothing, nothing)
-	// A stand-in for another kind leaves these handlers.
+	// A stand-in for the kind saga must not replace the tcc handlers above.
 	trypacttest.StandIn(shop, trypact.SagaAction[string, any](holdSeat), succeed)
 	env := trypacttest.Start(t, shop)
 	cards := must(trypact.NewParticipant(open(t, trypact.MySQL), trypact.MySQL, ""))

@@ -474,7 +474,7 @@ func TestCompletionAfterTheCleanupIsNotTooEarly(t *testing.T) {
 	must(b.Client.Attempt(background, b.xid)) // waits for the Cancel
 	expectError(t, complete(), trypact.ErrCancelledBeforeCompletion)
 
-	b.xid += "+" // like a transaction after its retention, this one has no branches
+	b.xid += "+" // A cancelled new xid has no branches, like a transaction after its retention.
 	must(b.Client.Cancel(background, b.xid, ""))
 	expectError(t, complete(), trypact.ErrCancelledBeforeCompletion)
 }

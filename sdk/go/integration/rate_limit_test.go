@@ -61,7 +61,7 @@ func TestRateLimitIsCheckedAsInTheSharedVectors(t *testing.T) {
 
 func TestAdvanceMovesARateLimit(t *testing.T) {
 	mail := must(trypact.NewParticipant(openPool(t), trypact.PostgreSQL, ""))
-	// One call in 200 s.
+	// This rate allows one call in 200 s.
 	limit := trypact.WithRateLimit(trypact.RateLimit{Name: "smtp", PerSecond: 0.01, Requests: 2})
 	reminders := trypacttest.StandIn(mail, remindBuyer, succeed, limit)
 	env := trypacttest.Start(t, mail)

@@ -29,7 +29,7 @@ func TestTestPackageRelaysTheEventsOfBothDatabases(t *testing.T) {
 	save := trypact.LocalPivot(shop, "order.save", try)
 	events := trypacttest.Subscriber(shop, topic)
 	env := trypacttest.Start(t, shop)
-	// In the form that GORM's guide has.
+	// The DSN has the form that GORM's guide shows.
 	config := must(pgx.ParseConfig(variable(t, "POSTGRES_URL")))
 	env.Relay(fmt.Sprintf("host=%s port=%d user=%s password='%s' dbname=%s search_path=public TimeZone=Asia/Shanghai",
 		config.Host, config.Port, config.User, config.Password, config.Database))

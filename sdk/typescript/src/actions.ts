@@ -119,7 +119,7 @@ export interface Route<C> {
 /** A batch handler, and what its recent batches have shown. @internal */
 export interface BatchRoute<C> {
   runAll: RunAll<C>;
-  /** When it has last published in a batch, and when a failed batch was last logged. */
+  /** When the handler has last published in a batch, and when a failed batch was last logged. */
   publishedAt: number;
   loggedAt: number;
   /** Whether its last batch has refused several calls without a write. */
@@ -324,7 +324,7 @@ function parserOf(declared: ActionName, kind: ActionKind, { parse, topics }: Any
   const parsers = new Set(
     topics?.map((each) => (typeof each === "string" ? undefined : each.parse)),
   );
-  // A call does not name its topic.
+  // All topics of an action need the same parser, because a call does not name its topic.
   if (parsers.size > 1) {
     throw new TypeError(`trypact: the topics of ${declared} differ in parse, so it needs its own`);
   }

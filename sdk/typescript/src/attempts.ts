@@ -33,7 +33,7 @@ export async function rejectLaterAttempt(
 ) {
   for (let later = nextAttempt(xid); later.length <= XID_BYTES_MAX; later = nextAttempt(later)) {
     const found = await find(coordinator, later, signal).catch((error) => {
-      // This request has not left, but the rollback before it has.
+      // "Refused" would mean that nothing has happened, but the rollback has had its effect.
       const isUnsent = error instanceof RequestRefused && error.code === "COORDINATOR_UNAVAILABLE";
       throw isUnsent ? new OutcomeUnknown(xid, coordinator.url, error.cause) : error;
     });

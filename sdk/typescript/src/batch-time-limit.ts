@@ -77,12 +77,15 @@ export class TimeLimit<C> {
     } finally {
       this.signal.removeEventListener("abort", interrupt);
       ended.abort();
-      // So that no interruption can hit the rollback, or the connection's next user.
+      // This wait keeps an interruption from hitting the rollback, or the connection's next user.
       await interrupting;
     }
   }
 
-  /** It is bound, because in the context of the batch's transaction an ORM could join that one. */
+  /**
+   * The function is bound to the context outside of the batch's transaction, because an ORM would
+   * otherwise run the interruption within that transaction.
+   */
   readonly #interrupt = AsyncResource.bind(
     async (sql: typeof MYSQL, name: string, ended: AbortSignal) => {
       const [id, ...server] = name.split(" ");
@@ -94,7 +97,7 @@ export class TimeLimit<C> {
           await sleep(INTERRUPT_INTERVAL_MS, null, { signal: ended });
         }
       };
-      // Unless a statement is running, the work has ended by then.
+      // After one turn of the event loop, the work has ended unless a statement is running.
       await sleep(0);
       await this.fence.transact(this.envelope, interruptAll, ended).catch(() => {});
     },

@@ -126,7 +126,7 @@ export class Batch<C> {
   }
 
   async #commitWithoutRefusedWrites(requests: CallRequest[]): Promise<Answers> {
-    // Counting needs a query before the handler, which pays only if all calls are likely refused.
+    // Counting writes costs a query, which pays only if all calls are likely to be refused.
     const countsWrites = this.#state.isSoldOut;
     this.#state.isSoldOut = false;
     let first: Trial;
@@ -177,7 +177,7 @@ export class Batch<C> {
   /** Runs the claimed calls, and throws Discarded after a refusal. */
   async #runTrial(claim: Claim<C>, countsWrites: boolean): Promise<Outcomes> {
     const { session, claimed } = claim;
-    // It is also null if the database has no counters.
+    // The count is also null if the database has no counters.
     const writes = countsWrites ? await session.call("trypact_count_writes") : null;
     // MySQL continues after a failed statement, whereas PostgreSQL aborts the transaction.
     const watchesErrors = session.isMySql && this.#envelope.operation === "try";

@@ -143,7 +143,7 @@ interface WireFields {
   follows_pivot?: boolean;
   slow_commit?: boolean;
   slow_commit_ms?: number;
-  /** Replaces the header in a batch. */
+  /** The trace parent of a call in a batch, where one header cannot serve all calls. */
   trace_parent?: string;
 }
 

@@ -26,7 +26,7 @@ const BASIC_CONSTRAINTS = identifier("551d13"); // 2.5.29.19
  */
 export function createCertificate(): { cert: string; key: string } {
   const { publicKey, privateKey } = generateKeyPairSync("ec", { namedCurve: "P-256" });
-  // Unique, because OpenSSL looks up the certificates of a shared address by their subject.
+  // The subject is unique, because OpenSSL looks up the certificates of a shared address by it.
   const subject = encode(TAG.utf8String, Buffer.from(`trypact-${randomBytes(16).toString("hex")}`));
   const name = sequence(encode(TAG.set, sequence(COMMON_NAME, subject)));
   const validity = sequence(

@@ -42,7 +42,7 @@ export class Completion<C> {
       if (error instanceof AlreadyCompleted) await this.#report();
       throw error;
     }
-    // Null keeps a provisional result, which only the row has.
+    // A null result keeps the provisional result, so the report must read it from the row.
     await this.#report(this.key.operation === "try" && answer.ok === null ? undefined : answer);
   }
 

@@ -41,7 +41,7 @@ export class TransactionCancelled extends Error {
  */
 export class RequestRefused extends Error {
   override readonly name = "RequestRefused";
-  /** Whether `Client.cancel` has thrown it. @internal */
+  /** Whether `Client.cancel` has thrown this error. @internal */
   declare rejectsCancel?: true;
 
   constructor(

@@ -56,13 +56,15 @@ export class ExternalStep<C> {
 
   async #run(signal: AbortSignal, callbacks: Callbacks): Promise<string | null> {
     const call = { ...this.request.call, ...this.request.takeInputs() };
-    // Before the intent, which stores the generated values. An error of `parse` must wait, because
-    // the fence may have the answer, and only trypact_record knows whether a refusal needs a Cancel.
+    // The payload is parsed before the intent, which stores the generated values. An error of
+    // `parse` must wait, because the fence may have the answer, and only trypact_record knows
+    // whether a refusal needs a Cancel.
     const parsing = parsedWithGenerated(this.route, this.request, call);
     const own = await parsing.then(({ generated }) => generated).catch(() => undefined);
     const [answer, generated] = await this.#intend(own);
     if (!isIntent(answer)) return answer;
-    if (!this.fence.isPool) await this.#committedAnswer(); // fails without the intent
+    // This read fails unless the intent was really committed.
+    if (!this.fence.isPool) await this.#committedAnswer();
     this.closed.throwIfAborted();
     if (this.request.conformancePauseMs) await sleep(this.request.conformancePauseMs);
     signal.throwIfAborted();

@@ -8,9 +8,9 @@ import { ExactDecimal } from "./json.js";
 // A date, a time of day, or the seconds or milliseconds since 1970.
 const TIME = /(?<!\d)(20[2-9]\d-?[01]\d-?[0-3]\d|\d\d:\d\d:\d\d|(1[7-9]|2[01])\d{8}(\d{3})?(?!\d))/;
 
-// A longer text is a document that mentions a time.
+// A longer text is not taken for a generated time, because it is a document that mentions one.
 const TIME_CHARS_MAX = 64;
-// The limit of trypact_generated on MySQL.
+// The most bytes that the routine trypact_generated can store on MySQL.
 const BYTES_MAX = 60 * 1024;
 
 /** The texts of values by their paths, such as "/lines/0/id", and of keys, as in "/lines/0/#1". */
@@ -36,7 +36,7 @@ export class GeneratedValues {
   async find(parsed: unknown, parseAgain: () => Promise<unknown>): Promise<string | undefined> {
     const changed = [...textsOf(parsed)].filter(([path, text]) => this.#sent.get(path) !== text);
     if (!changed.length) return undefined;
-    // `parse` may rename or move a field, and convert a time.
+    // Values are compared by name and by text, because `parse` may move a field or convert a time.
     const given = [...this.#sent].filter(([, text]) => text);
     const names = new Set(given.map(([path]) => nameOf(path)));
     const texts = new Set(this.#sent.values());

@@ -27,7 +27,7 @@ export function httpStatus(error: unknown): [status: number, reason: string] {
     return [409, error.code === "BRANCH_REFUSED" ? error.reason.split(": ")[0]! : "cancelled"];
   }
   if (!(error instanceof RequestRefused)) return [503, "retry"];
-  // The client of a DELETE request would take 410 for a success.
+  // A cancel that is too late gets 409, because a DELETE's client would take 410 for a success.
   if (error.rejectsCancel && error.code === "ALREADY_CONFIRMED") return [409, "too_late"];
   const refusal = REFUSALS.get(error.code);
   return refusal ? [...refusal] : [503, "retry"];

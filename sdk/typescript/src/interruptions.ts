@@ -14,7 +14,7 @@ import { isObject } from "./realms.js";
 export const DOUBTFUL_RUNS_MAX = 3;
 // MySQL waits for whole seconds.
 const MYSQL_WAIT_MIN_MS = 1000;
-// The short limit of trypact_enter.
+// The short limit of trypact_enter for lock waits.
 const POSTGRES_SHORT_WAIT_MS = 100;
 // These queries select the limit for a lock in milliseconds, or 0 if there is none.
 const POSTGRES_LIMIT = "SELECT setting FROM pg_settings WHERE name = 'lock_timeout'";

@@ -1,4 +1,4 @@
-// JSON without rounding.
+// Reads and writes JSON without rounding its numbers.
 
 const NUMBER = /^-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?$/;
 const INTEGER = /^-?\d+$/;

@@ -5,7 +5,7 @@ import { RequestRefused } from "./errors.js";
 /** A part of an idempotency key. A missing part has a type too, because it is rejected at run time. */
 export type KeyPart = string | number | bigint | null | undefined;
 
-// Leaves room for the suffix of an attempt.
+// A key has at most 120 characters, which leaves room in the xid for the suffix of an attempt.
 const KEY = /^[!-~]{1,120}$/;
 
 /**
@@ -43,7 +43,7 @@ export function invalidKey(detail: string, xid = ""): RequestRefused {
 
 function textOf(part: KeyPart, index: number): string {
   if (typeof part === "string" && part.trim()) return part;
-  // NaN and rounded ids would merge the keys of several users.
+  // Only exact integers are accepted, because NaN and rounded ids would merge several users' keys.
   if (typeof part === "bigint" || Number.isSafeInteger(part)) return String(part);
   throw invalidKey(`part ${index + 1} of the idempotency key must be a text or an integer`);
 }

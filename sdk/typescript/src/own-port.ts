@@ -14,9 +14,9 @@ import { describe } from "./log.js";
 import { variable } from "./text.js";
 import { waitAtMost } from "./waiting.js";
 
-// Above the time for which the coordinator keeps a connection, so that it never reuses a closed one.
+// Longer than the coordinator keeps an idle connection, so that it never reuses a closed one.
 const IDLE_CONNECTION_MS = 300_000;
-// Below the 30 s after which Kubernetes kills a pod.
+// How long a stop waits for running calls; less than the 30 s after which Kubernetes kills a pod.
 const DRAIN_TIMEOUT_MS = 20_000;
 const LISTEN = /^(?:\[(?<ipv6>.+)\]|(?<host>[^:]*)):(?<first>\d+)(?:-(?<last>\d+))?$/;
 const HAS_PORT = /^(\[.+\]|[^:]+):\d+$/;
@@ -72,7 +72,8 @@ export async function drain(instance: Instance, server: http.Server): Promise<vo
   const finishCalls = async () => {
     await instance.stop();
     server.close();
-    // Another coordinator may have sent a call before it has loaded the deregistration.
+    // It waits again for a call that another coordinator has sent before it loaded the
+    // deregistration.
     await instance.stop();
     // The listener writes each response after the end of its call.
     await setImmediate();

@@ -62,7 +62,7 @@ function describeIssue({ message, path = [] }: Issue): string {
 async function unknownField(schema: StandardSchema<unknown>, sent: unknown, parsed: unknown) {
   const knownNames = new Set<string>();
   for (const path of missingFields(sent, parsed)) {
-    // One test serves all elements of a list.
+    // Indexes are removed from the name, so that one test serves all elements of a list.
     const name = JSON.stringify(path.map((key) => (typeof key === "number" ? 0 : key)));
     if (knownNames.has(name)) continue;
     if (await accepts(schema, replaced(sent, path, Symbol()))) return path;

@@ -107,7 +107,7 @@ export function standIn<C, P, R>(
   answer: Answer<NoInfer<P>, NoInfer<R>>,
   options: Omit<MessageHandlers<Effect, NoInfer<P>>, "deliver"> = {},
 ): StandIn<P> {
-  // By the effect's key, because an external handler may run again.
+  // The calls are stored by the effect's key, because an external handler may run again.
   const calls = new Map<string, Call<P>>();
   const record = async ({ key }: Effect, call: Call<P>) => void calls.set(key, call);
   const run = async (effect: Effect, call: Call<P>) => {
@@ -134,7 +134,7 @@ export function standIn<C, P, R>(
 /** The process of `trypact dev --for-test`, which ends when its input closes. */
 class TestCoordinator {
   log = "";
-  // Jest gives a test its own copy of the environment, which `spawn` would not read.
+  // `env` is explicit, because Jest gives a test its own copy, which `spawn` would not read.
   readonly #process: ChildProcessWithoutNullStreams = spawn("trypact", ["dev", "--for-test"], {
     env: process.env,
   });

@@ -1,4 +1,4 @@
-// Texts that people save or paste.
+// Cleans the texts that people save or paste, such as tokens and environment variables.
 
 /**
  * Returns the ASCII of a credential or a certificate. The other characters are a byte order mark, the

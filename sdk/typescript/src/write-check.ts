@@ -89,7 +89,7 @@ export class WriteChecks<C> {
 async function write<C>({ isMySql, call, send }: Session<C>, statement: string): Promise<void> {
   await send(isMySql ? MYSQL_LIMIT : `SET LOCAL lock_timeout = '${LOCK_WAIT_S}s'`);
   try {
-    // With older routines, a pivot that publishes would keep failing.
+    // The version is checked too, because with older routines a pivot that publishes keeps failing.
     await call("trypact_require", ROUTINES_VERSION);
     await send(statement);
   } finally {

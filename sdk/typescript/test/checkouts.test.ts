@@ -105,7 +105,7 @@ before(async () => {
   // The settings of a real installation, which the test package must ignore.
   process.env.TRYPACT_PARTICIPANT_LISTEN = "no address";
   env = await start(shop);
-  // With the options that Prisma's URLs have.
+  // The URL has the options of Prisma, which the relay must drop.
   await env.relay(`${variable("POSTGRES_URL")}?schema=public&connection_limit=5`);
 });
 
@@ -146,7 +146,7 @@ test("results are found by their action, and strings send the same request", asy
     { action: "stock.hold", payload: 9, after: ["hold"] },
   ];
   await client.execute("order", strings, { xid: key.join("-") });
-  // A copy keeps the order of its branch.
+  // A copy of a branch through JSON keeps the order that `follows` has given it.
   await client.execute("order", JSON.parse(JSON.stringify(typed)), { key });
   assert.deepEqual(holds.of("confirm").sort(), [1, 9]);
 });

@@ -261,7 +261,7 @@ test("effect keeps the key prefix of the first intent", async (t) => {
 test("signal of an effect aborts before the handler can be overtaken", async (t) => {
   const gateway = onPostgres(t);
   const timeout_ms = 1_000_000;
-  // The pool's own timers are shorter.
+  // The timeout is so long that the pool's own timers cannot be taken for the deadline.
   const timers = t.mock.method(globalThis, "setTimeout");
   const abortOf = async (operation: string, fields = {}) => {
     timers.mock.resetCalls();

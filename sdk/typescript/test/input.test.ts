@@ -88,7 +88,7 @@ test("request that has reached no coordinator has no unknown outcome", async (t)
 
 test("cancel that has taken effect is not reported as unsent", async (t) => {
   const url = await serve(t, ({ method, socket }, response) => {
-    // The first frame of gRPC ends the search for a later attempt without a deadline.
+    // The first frame of gRPC makes the client's search for a later attempt fail without retries.
     if (method === "GET") return socket.end(Buffer.alloc(9));
     response.writeHead(200, { "content-type": "application/json", connection: "close" });
     response.end(JSON.stringify({ decision: "cancel" }));

@@ -44,7 +44,7 @@ test("advance moves a rate limit", async (t) => {
   const pool = newPool();
   const mail = new Participant(pool);
   const Remind = messageAction("mail.remind", { parse: z.int() });
-  // One call in 200 s.
+  // This rate allows one call in 200 s.
   const rateLimit = { name: "smtp", perSecond: 0.01, requests: 2 };
   const reminders = standIn(mail, Remind, () => {}, { rateLimit });
   const env = await start(mail);

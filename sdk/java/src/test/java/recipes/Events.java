@@ -143,7 +143,7 @@ public final class Events {
   }
 
   private interface Route {
-    /** The query may be null. */
+    /** Returns the response to a request. The query is null if the URL has none. */
     String answer(String query, JsonNode body) throws Exception;
   }
 

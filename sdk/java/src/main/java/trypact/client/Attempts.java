@@ -62,7 +62,10 @@ final class Attempts {
     }
   }
 
-  /** The rollback has had its effect, even if this request reaches no coordinator. */
+  /**
+   * Finds a later attempt. If no coordinator answers, it throws OutcomeUnknown and not
+   * RequestRefused, because the rollback before this request has had its effect.
+   */
   private Outcome findAfterRollback(String xid, String later) {
     try {
       return find(later);

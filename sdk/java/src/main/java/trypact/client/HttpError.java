@@ -34,7 +34,7 @@ public record HttpError(int status, String reason) {
       case "INVALID_ARGUMENT", "LIMIT_EXCEEDED" -> new HttpError(400, "invalid_request");
       case "UNKNOWN_TRANSACTION" -> new HttpError(404, "not_found");
       case "CALL_NOT_JOINED", "PARTICIPANT_MISSING" -> new HttpError(409, "cancelled");
-      // The client of a DELETE request would take 410 for a success.
+      // A cancel that is too late gets 409, because a DELETE's client would take 410 for a success.
       case "ALREADY_CONFIRMED" ->
           refused.rejectsCancel ? TOO_LATE : new HttpError(410, "done_earlier");
       case "PIVOT_SENT" -> TOO_LATE;

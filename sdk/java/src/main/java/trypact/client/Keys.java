@@ -31,14 +31,20 @@ final class Keys {
     return key;
   }
 
-  /** Such a key would start a second series of attempts, and each series could confirm one. */
+  /**
+   * Rejects the xid of an attempt as a key, because it would start a second series of attempts, and
+   * each series could confirm one.
+   */
   static void rejectAttempt(String key) {
     if (key.matches(".*~\\d+")) {
       throw invalid(key + " is the xid of an attempt; pass a key that does not end in ~NUMBER");
     }
   }
 
-  /** The text of another object, such as an Optional, may hide a missing value or vary. */
+  /**
+   * Accepts only a few types as a part, because the text of another object, such as an Optional,
+   * may hide a missing value or vary.
+   */
   private static String textOf(Object part) {
     return switch (part) {
       case null -> "";

@@ -173,7 +173,7 @@ final class MicrometerObserver implements Observer {
         return;
       }
       if (error != null) {
-        // The error of an initiator's block may quote a row too.
+        // The error is masked, because even that of an initiator's block may quote a database row.
         guard(() -> observation.error(new Secrets(List.of()).masked(error)));
       }
       guard(() -> observation.lowCardinalityKeyValue("outcome", outcome).stop());

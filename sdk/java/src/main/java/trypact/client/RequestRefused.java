@@ -8,7 +8,7 @@ package trypact.client;
  * rolled back.
  */
 public final class RequestRefused extends TrypactException {
-  // Whether Client.cancel has thrown it.
+  // Whether Client.cancel has thrown this exception.
   boolean rejectsCancel;
 
   RequestRefused(String xid, String code, String detail) {

@@ -30,11 +30,13 @@ public final class Secrets {
               + ",;:|/+&=<>*\"'`\\\\\\x{3001}\\x{ff0c}\\x{ff1b}\\x{fffd}]");
   private static final List<String> KEYS =
       parseKeys(System.getenv().getOrDefault("TRYPACT_REDACT_KEYS", ""));
-  // A shorter value, such as the month of a card, occurs in most texts by chance.
+  // A shorter secret, such as the month of a card, is not masked, because it occurs in most texts
+  // by chance.
   private static final int SECRET_CHARS_MIN = 3;
   // Databases and validators truncate and escape a value, so each piece of this length is masked.
   private static final int PIECE_CHARS = 8;
-  // The places where databases, drivers and ORMs quote values. These may come from another payload.
+  // Matches the places where databases, drivers and ORMs quote values. These values are always
+  // masked, because they may come from another payload.
   private static final Pattern QUOTED_VALUES =
       Pattern.compile(
           "(?m)(Failing row contains |Key \\([^=\\n]*\\)=|\\[parameters: |\\nparams: |dup key: "
@@ -55,7 +57,7 @@ public final class Secrets {
           }
         }
       } catch (IOException undecodable) {
-        // No handler has seen the values after the error.
+        // The rest of the document needs no mask, because no handler can have decoded it either.
       }
     }
   }
@@ -126,7 +128,7 @@ public final class Secrets {
         try {
           return ((Throwable) type.getConstructor(String.class).newInstance(text)).initCause(cause);
         } catch (ReflectiveOperationException | IllegalStateException lacksBoth) {
-          // Throwable, which ends the search, has both constructors.
+          // The loop tries the superclass next, and ends at Throwable, which has both constructors.
         }
       }
     }

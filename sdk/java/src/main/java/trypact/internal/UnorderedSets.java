@@ -18,7 +18,8 @@ import java.util.stream.Collectors;
  * process, but a duplicate request must be equal to the first one.
  */
 final class UnorderedSets {
-  // Any other set may have an order, even a subclass of HashSet or a view.
+  // The classes of the sets that are sorted. Any other set may have an order of its own, even a
+  // subclass of HashSet or a view.
   private static final List<Class<?>> CLASSES =
       List.of(HashSet.class, Set.of().getClass(), Set.of(1).getClass());
   // The fields of an element have no fixed order either, for example in a Map.of.

@@ -114,8 +114,7 @@ final class BatchRun<P> {
   }
 
   private Map<CallRequest, String> commitWithoutRefusedWrites() throws Exception {
-    // Counting needs a query before the handler, which pays only if all calls are likely to be
-    // refused.
+    // Counting writes costs a query, which pays only if all calls are likely to be refused.
     boolean countsWrites = route.batch().isSoldOut().getAndSet(false);
     try {
       return commit(batch.calls(), (db, loan, calls) -> runTrial(db, loan, calls, countsWrites));

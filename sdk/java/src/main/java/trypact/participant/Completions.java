@@ -70,7 +70,7 @@ record Completions(Fence fence, ClientLink client) {
     } else if (outcome.equals("completed") && isTry && answer.has("refused")) {
       throw new IllegalStateException(NOT_UNDONE);
     }
-    // The success of a Try without a result keeps its provisional result.
+    // A Try that succeeds without a result keeps its provisional result, which only the row has.
     if (outcome.equals("already_completed") || isTry && answer.path("ok").isNull()) {
       String[] row = {key.xid(), key.branchId(), key.operation().wireName()};
       return new Finished(outcome, Routines.call(db, "completed_answer", row));
@@ -126,7 +126,10 @@ record Completions(Fence fence, ClientLink client) {
         : new AlreadyCompleted(key);
   }
 
-  /** A pruned transaction lists no branches, and has no open delivery. */
+  /**
+   * Whether the branch is a delivery that is still open. A pruned transaction lists no branches,
+   * and has no open delivery.
+   */
   private static boolean awaitsDelivery(JsonNode transaction, Key key) {
     for (JsonNode branch : transaction.path("branches")) {
       if (branch.path("id").asText().equals(key.branchId())) {

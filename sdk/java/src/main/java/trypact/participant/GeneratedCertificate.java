@@ -53,7 +53,7 @@ record GeneratedCertificate(SSLContext context, String pem) {
   }
 
   private static byte[] selfSigned(KeyPair keys) throws GeneralSecurityException {
-    // Unique, because OpenSSL looks up the certificates of a shared address by their subject.
+    // The subject is unique, because OpenSSL looks up the certificates of a shared address by it.
     byte[] name = new X500Principal("CN=trypact-" + UUID.randomUUID()).getEncoded();
     byte[] validity =
         der(SEQUENCE, time(UTC_TIME, "700101000000Z"), time(GENERALIZED_TIME, "99991231235959Z"));

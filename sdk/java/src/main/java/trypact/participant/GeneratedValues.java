@@ -36,9 +36,9 @@ final class GeneratedValues<P> {
       Pattern.compile(
           "(?<!\\d)(20[2-9]\\d(-?[01]\\d-?[0-3]\\d|,\\d\\d?,\\d)|\\d\\d:\\d\\d:\\d\\d"
               + "|(1[7-9]|2[01])\\d{8}(\\d{3})?(?!\\d))");
-  // A longer text is a document that mentions a time.
+  // A longer text is not taken for a generated time, because it is a document that mentions one.
   private static final int TIME_CHARS_MAX = 64;
-  // The limit of trypact_generated on MySQL.
+  // The most bytes that the routine trypact_generated can store on MySQL.
   private static final int BYTES_MAX = 60 * 1024;
 
   /** A property of the decoded payload that an object in the JSON lacks. */
@@ -60,7 +60,7 @@ final class GeneratedValues<P> {
     type = route.type();
     isExternal = route.isExternal();
     payload = request.payload(payloads, type);
-    // An external handler can run again after it has had an effect.
+    // Only a branch with several runs needs stored values, and an external handler can run again.
     boolean isOnlyCall = !isExternal && (request.is(Operation.DELIVER) || request.hasNoCancel());
     String written = isOnlyCall ? null : written(payload);
     // A sender with the same fields usually writes the same text, which saves parsing both.
@@ -182,7 +182,8 @@ final class GeneratedValues<P> {
       try {
         collect(sent, Json.MAPPER.readTree(written), "", added);
       } catch (IOException tooLarge) {
-        // Jackson writes texts and numbers that exceed its limits for reading.
+        // A payload past Jackson's limits for reading can be written, but keeps no generated
+        // values.
       }
     }
     return added;

@@ -93,7 +93,7 @@ final class Signatures {
     try {
       return Base64.getDecoder().decode(visible.substring(PREFIX.length()));
     } catch (IllegalArgumentException malformed) {
-      // Without the cause, which quotes a character.
+      // The cause is omitted, because its message quotes a character of the secret.
       throw new IllegalArgumentException("the signing secret must be Base64 after " + PREFIX);
     }
   }

@@ -11,7 +11,7 @@ record TypedResult<R>(R value, boolean isPending) implements TryResult<R> {
     return (Call.Accepted) result;
   }
 
-  /** Keeps a handler as it is, so that a batch handler still receives batches. */
+  /** Adapts a typed Try. A plain handler is not wrapped, so that it can still receive batches. */
   @SuppressWarnings("unchecked")
   static <P> Handler<P> handlerOf(TryHandler<P, ?> typed) {
     return typed instanceof Handler<?> plain

@@ -48,7 +48,8 @@ final class WriteChecks {
           try {
             return new Check(fence, call, statement).run();
           } finally {
-            inFlight.remove(subject); // before any request has the result
+            // The removal precedes the result, so that no later request joins an ended check.
+            inFlight.remove(subject);
           }
         });
     FutureTask<Void> shared = inFlight.putIfAbsent(subject, own);
@@ -114,7 +115,7 @@ final class WriteChecks {
         sent.execute(statement);
         return null;
       } catch (SQLException error) {
-        // Without the rate limit of FormerPrimary, which an outage would have used up.
+        // Closes it directly, because an outage would have used up FormerPrimary's rate limit.
         if (Failures.isReadOnly(error)) {
           try (var driver = new DriverConnection(db)) {
             driver.disconnect();

@@ -31,7 +31,7 @@ final class AttributeValues {
     } catch (SQLException _) {
       return false; // The handler has freed the object, or another transaction has deleted it.
     }
-    // The class of a converted attribute or of a JSON document need not implement equals.
+    // The stored forms are compared too, because a converted attribute or JSON may lack equals.
     return type.isEqual(first, second)
         || Objects.deepEquals(stored(type, first), stored(type, second));
   }

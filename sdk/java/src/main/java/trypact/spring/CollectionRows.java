@@ -43,7 +43,7 @@ final class CollectionRows {
       return other instanceof Value that && AttributeValues.areEqual(type, value, that.value);
     }
 
-    // Equal values of other classes may have different hash codes.
+    // Hashes only the known classes, because equal values of others may have different hash codes.
     @Override
     public int hashCode() {
       return switch (value) {
@@ -62,7 +62,7 @@ final class CollectionRows {
   private final List<Column> elementColumns = new ArrayList<>();
 
   /** Throws IllegalArgumentException for a mapping that HQL cannot read. */
-  // Hibernate 7 has no other way to the types that also describe the attributes of an entity.
+  // The deprecated types are needed, because in Hibernate 7 only they also describe attributes.
   @SuppressWarnings("removal")
   CollectionRows(
       SessionImplementor session,

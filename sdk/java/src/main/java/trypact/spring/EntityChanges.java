@@ -23,7 +23,7 @@ final class EntityChanges implements Writes, SessionEventListener {
   private final SessionImplementor session;
   private final FlushMode flushMode;
   private boolean hasFlushedChange;
-  // A session cannot remove a listener.
+  // Turns the listener off, because a session cannot remove a listener.
   private boolean isListening = true;
 
   private EntityChanges(Session session) {

@@ -29,7 +29,8 @@ interface EntityChecks {
   default void requireFresh() {}
 
   /**
-   * Does the same after an error, which may result from a stale row unless it is a lock timeout.
+   * Calls {@link #requireFresh} after an error, which may result from a stale row unless it is a
+   * lock timeout.
    */
   default void requireFreshAfter(Exception error) {
     if (Failures.isLockTimeout(error)) {

@@ -44,7 +44,7 @@ final class EntityListener
     if (FACTORIES.add(factory)) {
       var listener = new EntityListener();
       var registry = factory.getServiceRegistry().getService(EventListenerRegistry.class);
-      // Before the application's callbacks, which may lock the entity after it has been read.
+      // The listener precedes the application's callbacks, which may lock an entity after its read.
       registry.prependListeners(EventType.POST_LOAD, listener);
       registry.prependListeners(EventType.MERGE, listener);
       registry.appendListeners(EventType.PRE_UPDATE, listener);

@@ -36,7 +36,7 @@ public class ParticipantServerAutoConfiguration {
     // Only now, so that a service which a configurer needs can itself depend on the participant.
     Participant participant = participants.getObject();
     configurers.orderedStream().forEach(configurer -> configurer.configure(participant));
-    // These beans add their actions when they are created, so they must not stay lazy.
+    // Iterating creates these beans even if they are lazy, and they add their actions then.
     pivots.forEach(_ -> {});
     standIns.forEach(_ -> {});
     TrypactTest test = tests.getIfAvailable();

@@ -66,7 +66,7 @@ final class StaleCollections {
     }
   }
 
-  /** Returns null if the entity's collections need no comparison. */
+  /** Returns the owner for an entity, or null if its collections need no comparison. */
   Owner ownerOf(EntityEntry entry) {
     return owners.get(entry);
   }

@@ -53,7 +53,7 @@ final class StatementWatcher implements InvocationHandler {
    */
   static void install(ConnectionHolder holder, Consumer<String> check) {
     var watcher = new StatementWatcher(holder.getConnection(), null, check);
-    // As a ConnectionProxy, so that Spring still recognizes the connection behind it as its own.
+    // The watcher is a ConnectionProxy, so that Spring still recognizes the connection behind it.
     ReflectionUtils.invokeMethod(SET_CONNECTION, holder, watcher.as(ConnectionProxy.class));
   }
 
@@ -63,7 +63,8 @@ final class StatementWatcher implements InvocationHandler {
     if (!verb.lookingAt()) {
       return false;
     }
-    // Where a string with a backslash ends depends on the settings of the database.
+    // A text with a backslash is not searched, because the database's settings decide where its
+    // strings end.
     return verb.group(2) == null
         || (!statement.contains("\\")
             && NESTED_WRITE.matcher(QUOTED.matcher(statement).replaceAll(" ")).find());

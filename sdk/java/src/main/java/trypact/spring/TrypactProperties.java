@@ -55,7 +55,8 @@ final class TrypactProperties {
   // A name, or an address of IPv4 or IPv6.
   private static final String HOST_PATTERN = "[A-Za-z0-9.-]+|[0-9A-Fa-f]*(:[0-9A-Fa-f.]*){2,}";
 
-  // No server can listen there. TrypactTest replaces it with the address of its coordinator.
+  // The client's URL until TrypactTest replaces it with the address of its coordinator. No server
+  // can listen on port 0.
   private static final URI UNTIL_TEST_STARTS = URI.create("http://127.0.0.1:0");
 
   final URI url;

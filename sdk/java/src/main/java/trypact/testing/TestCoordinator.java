@@ -55,7 +55,7 @@ final class TestCoordinator implements AutoCloseable {
     try (var lines = process.errorReader(UTF_8)) {
       lines.lines().forEach(line -> log.append(line + "\n"));
     } catch (IOException | UncheckedIOException ended) {
-      // The process was killed.
+      // The log has ended, because the process was killed.
     }
   }
 
@@ -89,7 +89,7 @@ final class TestCoordinator implements AutoCloseable {
         logReader.join(SECONDS.toMillis(EXIT_S));
       }
     } catch (IOException ended) {
-      // The process no longer reads its stdin.
+      // Closing stdin fails if the process has ended already.
     } catch (InterruptedException error) {
       Thread.currentThread().interrupt();
     } finally {

@@ -92,7 +92,7 @@ class SettingsTest {
         "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: 11\r\n"
             + "connection: close\r\n\r\n{\"xid\":\"x\"}";
     try (var server = new ServerSocket(0, 1, InetAddress.getLoopbackAddress())) {
-      // The greeting ends the search for a later attempt without retries.
+      // The HTTP/2 greeting makes the client's search for a later attempt fail without retries.
       new Thread(() -> respond(server, cancelled, HTTP2_GREETING)).start();
       var client = Client.builder().url("http://127.0.0.1:" + server.getLocalPort()).build();
 

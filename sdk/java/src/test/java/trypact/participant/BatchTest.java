@@ -438,7 +438,7 @@ class BatchTest {
 
     assertEquals(REFUSED + " " + REFUSED, new Batch("", "").send(participant));
     assertEquals(List.of(2, 2), sizes);
-    // After a sold-out batch, the first run is counted.
+    // After a sold-out batch, the first run already counts its writes, so it needs no rerun.
     assertEquals(REFUSED + " " + REFUSED, new Batch("", "").send(participant));
     assertEquals(List.of(2, 2, 2), sizes);
     assertEquals(ALONE, new Batch("write", "").send(participant));

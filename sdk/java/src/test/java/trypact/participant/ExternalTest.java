@@ -279,7 +279,7 @@ class ExternalTest {
         new LocalTransactions() {
           @Override
           public <T> T run(Envelope call, Work<T> work) throws Exception {
-            Thread.sleep(20); // The delay of the pool is the subject.
+            Thread.sleep(20); // Stands for a pool that takes the call's whole timeout.
             return quick.run(call, work);
           }
         };

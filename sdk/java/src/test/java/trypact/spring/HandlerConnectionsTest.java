@@ -132,7 +132,7 @@ class HandlerConnectionsTest {
         .onClose(pool::close);
   }
 
-  /** The other drivers do not know the option. */
+  /** Only MariaDB is tested, because the other drivers do not have this option. */
   @TestFactory
   Stream<DynamicTest> readOnlyMethodMayWriteIfMariaDbIsToldToIgnoreReadOnly() {
     pool.addDataSourceProperty("readOnlyPropagatesToServer", "false");

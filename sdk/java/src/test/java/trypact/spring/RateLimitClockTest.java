@@ -56,7 +56,7 @@ class RateLimitClockTest {
               sent.incrementAndGet();
               return call.ok();
             });
-        // One call in 200 s.
+        // This rate allows one call in 200 s.
         participant.rateLimit(REMIND, RateLimit.of("smtp", 0.01).requests(2));
       };
     }

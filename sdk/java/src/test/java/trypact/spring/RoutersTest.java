@@ -231,7 +231,8 @@ class RoutersTest {
     try (var inView = factory.createEntityManager()) {
       TransactionSynchronizationManager.bindResource(factory, new EntityManagerHolder(inView));
       String answer = Database.describe(Database.send(participant, call));
-      TransactionSynchronizationManager.unbindResource(factory); // Throws unless it is bound again.
+      // This throws unless the library has bound the holder again.
+      TransactionSynchronizationManager.unbindResource(factory);
       assertEquals("200 {'ok':'north0'}", answer);
     }
     assertNull(DynamicDataSourceContextHolder.peek());

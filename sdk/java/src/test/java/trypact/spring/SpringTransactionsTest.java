@@ -337,7 +337,7 @@ class SpringTransactionsTest {
                 () -> entities.createNativeQuery(delete).executeUpdate(),
                 () -> entities.createNamedQuery("purge").executeUpdate(),
                 () -> entities.createNamedQuery("purgeInSql").executeUpdate(),
-                // These two only read.
+                // The last two statements only read, and must be accepted.
                 () -> entities.createNamedQuery("read").getResultList(),
                 () -> jdbc.queryForList("WITH a AS (SELECT '(UPDATE b SET' c) SELECT c FROM a")));
     if (jdbc.queryForObject("SELECT version()", String.class).startsWith("PostgreSQL")) {

@@ -117,7 +117,7 @@ class StaleCollectionsTest extends EntityHandlers {
     List<Object> fans;
   }
 
-  /** Has no {@code equals}. */
+  /** This class deliberately has no {@code equals}. */
   @Embeddable
   static class Award {
     Integer season;
@@ -355,7 +355,7 @@ class StaleCollectionsTest extends EntityHandlers {
     assertEquals(24, runs.get());
   }
 
-  /** On MySQL, that read begins the snapshot from which the collection is loaded. */
+  /** On MySQL, the earlier read begins the snapshot from which the collection is loaded. */
   @Test
   void lockAfterAnEarlierReadLosesNoMember() throws Exception {
     Runnable handler =

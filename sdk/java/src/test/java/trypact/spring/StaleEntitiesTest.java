@@ -101,7 +101,7 @@ class StaleEntitiesTest extends EntityHandlers {
     int bonus;
   }
 
-  /** Has no {@code equals}. */
+  /** This class deliberately has no {@code equals}. */
   static class SeatId implements Serializable {
     int line = 1;
     int place = 2;
@@ -122,7 +122,7 @@ class StaleEntitiesTest extends EntityHandlers {
     @Id int id;
   }
 
-  /** Has no {@code equals}. */
+  /** This class deliberately has no {@code equals}. */
   static class Guest {
     public String name;
   }

@@ -62,7 +62,7 @@ import trypact.participant.TryResult;
 class CheckoutsTest {
   record Page(String id) {}
 
-  // Its name shows whether an event is written with the client's mapper.
+  // The name of its field shows whether an event is written with the client's mapper.
   record Change(String orderStatus) {}
 
   private static final Page PAGE = new Page("pi_1");
@@ -121,7 +121,7 @@ class CheckoutsTest {
     save = shop.localPivot("shop.save", Integer.class, Integer.class, this::save);
     test = TrypactTest.start(shop);
     test.relay(database.url);
-    test.advance(Duration.ZERO); // The events of other tests.
+    test.advance(Duration.ZERO); // Delivers the events that other tests have left.
   }
 
   private Call.Accepted publish(Call<?> call, String status) throws Exception {
