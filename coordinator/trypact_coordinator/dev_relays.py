@@ -60,7 +60,11 @@ class DevRelays:
 
 
 async def _run(service: RelayService) -> None:
-    """Report a refusal at once, because the task is awaited only when the coordinator stops."""
+    """Run a relay, and print at once if its database is unsupported.
+
+    The error would otherwise stay unnoticed, because the task is awaited only when the coordinator
+    stops.
+    """
     try:
         await service.run()
     except UnsupportedDatabase as error:

@@ -13,7 +13,7 @@ UNITS_MS = {
     "mo": 30 * _DAY_MS,
     "y": 365 * _DAY_MS,
 }
-# The spellings of each unit, in any letter case. `M` is none, because it often means months.
+# The spellings of each unit, in any letter case. `M` is left out, because it may mean months.
 _SPELLINGS = {
     "ms": "ms|milliseconds?",
     "s": "s|secs?|seconds?",

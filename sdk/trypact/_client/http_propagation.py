@@ -28,7 +28,7 @@ class Request(NamedTuple):
     method: str
     url: str
     headers: MutableMapping[str, Any]
-    # None for a stream, which cannot be compared.
+    # The request's body; None for a stream, which cannot be compared.
     body: bytes | str | None
 
     @property

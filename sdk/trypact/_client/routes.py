@@ -126,8 +126,8 @@ class Embedded(Protocol):
     ) -> Future[Message | bytes] | None: ...
 
 
-# By the shared address, with the id of the process. A forked child has the objects of a
-# coordinator, but not its thread.
+# The embedded coordinators by their shared address, each with the id of its process. The id is
+# needed because a forked child has the objects of a coordinator, but not its thread.
 _running: dict[str, tuple[int, Embedded]] = {}
 
 

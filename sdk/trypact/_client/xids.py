@@ -78,7 +78,7 @@ def first_xid(key: Key) -> str:
 
 
 def _text_of(part: object) -> str:
-    # `str` would return the name of an enum's member.
+    # An enum's value is used, because `str` would return the name of its member.
     return str(part.value if isinstance(part, Enum) else part)
 
 

@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 BATCH_ROWS = 10_000
 # A change that no reader needs is made only in this many rows, so that it cannot prolong the stop.
 TIDIED_ROWS = 100_000
-# The entry for a conversion in the `info` of its renamed column. Alembic would copy the `info` of a
-# table into the source of a migration.
+# The key of a conversion in the `info` of its renamed column. It is not in the table's `info`,
+# which Alembic would copy into the source of a migration.
 _INFO = "trypact_conversion"
-# The entry in the same place for the conversions of all tables that may share the database.
+# The key, in the same `info`, of the conversions of all tables that may share the database.
 _NEIGHBOURS_INFO = "trypact_neighbours"
 
 
@@ -50,7 +50,7 @@ class Conversion(ABC):
     mysql_key_type: str
     # The rows after this value of the key are converted.
     start: str | int
-    # The names of the renamed column.
+    # The names of the renamed column before, during and after the conversion.
     former_column: str
     interim_column: str
     new_column: str
@@ -70,7 +70,8 @@ class Conversion(ABC):
     def convert_range(self, connection: SqlConnection, table: str, after: Any, last: Any) -> None:
         """Convert the rows whose keys follow `after`, up to and including `last`."""
         for sql in self.statements(connection.backend.dialect, table, ":after", ":last"):
-            # SQLAlchemy would take the colon after a key of JSON for the start of a parameter.
+            # The colon after a JSON key is escaped, because SQLAlchemy would take it for a
+            # parameter.
             connection.execute(text(sql.replace('":', r'"\:')), {"after": after, "last": last})
 
     def is_due(self, columns: Collection[str]) -> bool:
@@ -219,7 +220,7 @@ def script_of(conversion: Conversion, dialect: str) -> str:
     body = indent("\n".join(_steps(conversion, dialect)), "  ")
     start = repr(conversion.start)
     if dialect == "postgresql":
-        # %TYPE would fail for a missing table.
+        # The type is named, because the column's %TYPE would fail if the table is missing.
         key_type = "text" if isinstance(conversion.start, str) else "bigint"
         declared = f"  after_key {key_type} := {start};\n  last_key {key_type};"
         return f"DO $$\nDECLARE\n{declared}\nBEGIN\n{body}\nEND $$;\n"

@@ -154,7 +154,7 @@ class DeadlineMonitor:
         """
         if time.monotonic() >= watch.deadline:
             raise TimeoutError("the pool has returned a connection after the deadline")
-        # A library may wrap the connections of async drivers.
+        # The driver's own connection is needed, and a library may wrap that of an async driver.
         driver = getattr(connection, "driver_connection", connection)
         watch.session = session = self._sessions.get(driver)
         if session is None:
@@ -211,11 +211,12 @@ class DeadlineMonitor:
         try:
             return int(self._driver.socket_of(connection).fileno())
         except Exception:
-            # pg8000 has a buffer without a descriptor, and a closed connection raises an error.
+            # Any error means no socket: pg8000 has a buffer without a descriptor, and a closed
+            # connection raises.
             return -1
 
     def _is_pool_timeout(self, error: Exception) -> bool:
-        # A library may wrap the error.
+        # The cause is checked too, because a library may wrap the pool's error.
         return any(map(self._driver.is_pool_timeout, (error, error.__cause__)))
 
     def _connection_in(self, argument: Any) -> object | None:

@@ -19,7 +19,7 @@ BEGIN_FIRST = f"the connection {AUTOCOMMIT}; begin a transaction first"
 # MySQL: deadlock (on Galera also between nodes, detected at COMMIT), and a row that has changed
 # since the snapshot. Not a lock wait timeout: by then the coordinator's call has usually timed out.
 _RETRYABLE = frozenset({"40001", "40P01", 1213, 1020})
-# With MySQL's rejected logins; 2000 to 2999 are the client library's errors.
+# The transient errors, MySQL's rejected logins, and the client library's errors (2000 to 2999).
 _UNAVAILABLE_NUMBERS = frozenset(
     {*TRANSIENT_NUMBERS, 1044, 1045, 1049, 1129, 1130, 1698, *range(2000, 3000)}
 )
@@ -62,7 +62,8 @@ _REJECTION_NUMBERS = frozenset({1644, 1142, 1143, 1264, 1690})
 # that was dropped; and a value that asyncpg cannot send as the parameter's former type.
 _OUTDATED = ("0A000", "42", "XX000", "22000")
 NO_CURSOR = "34000"
-# A savepoint or a cursor has ended with its transaction: MySQL, and then PostgreSQL.
+# The codes for a savepoint or a cursor that has ended with its transaction. The first is MySQL's,
+# and the others are PostgreSQL's.
 _ENDED = (1305, "3B001", "25P01", NO_CURSOR)
 _IN_FAILED_TRANSACTION = "25P02"
 # MySQL, MariaDB and SQLite name the constraint only in their messages.
@@ -194,7 +195,7 @@ def is_outage(error: Exception) -> bool:
     is_lost = getattr(error, "connection_invalidated", False)
     if is_lost or isinstance(error, FenceUnavailable):
         return True
-    # The connection to Vitess outlasts a shard, whose tablet passes on its own client's errors.
+    # Behind Vitess, a shard can be gone although the connection works, so the code is checked too.
     return is_read_only(error) or _has_code(error, _SERVER_GONE)
 
 

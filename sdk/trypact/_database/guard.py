@@ -260,7 +260,8 @@ class SqlTransaction(SqlConnection):
             self._before_end("rollback")
             self._close()
         finally:
-            # They refer to this transaction, so only the garbage collector could free both.
+            # The checks refer to this transaction, and only the garbage collector would free that
+            # cycle.
             self.row_checks = None
             self._run_hooks(committed=False)
 

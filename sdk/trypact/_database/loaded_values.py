@@ -50,11 +50,12 @@ def find_changes(
 
 def is_equal(first: Any, second: Any) -> bool:
     """Whether two values are equal, or have the same contents."""
-    # An array of numpy has no truth value.
+    # The comparison can raise, for example because an array of numpy has no truth value.
     with suppress(Exception):
         if first == second:
             return True
-    # NaN is unequal to itself, and so are the copies of an object without `__eq__`.
+    # The pickles are compared, because NaN and the copies of an object without `__eq__` are
+    # unequal.
     with suppress(Exception):
         return pickle.dumps(first) == pickle.dumps(second)
     return False

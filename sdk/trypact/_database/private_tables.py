@@ -32,7 +32,7 @@ class PrivateTables:
         if refusal:
             raise UnsupportedDatabase(refusal)
         if is_exposed:
-            # The transaction may still be rolled back, so only a later check can pass.
+            # The check stays due, because this transaction may still roll the revocation back.
             yield self._revocation
         else:
             self._has_passed = True

@@ -117,7 +117,7 @@ def locks_result(statement: str, tables: tuple[str, ...]) -> bool:
     if not (found := _LOCKING_QUERY.fullmatch(statement)):
         return False
     for table in tables:
-        # The table itself, and not the qualifier of a column.
+        # The pattern matches the table itself, but not its name as the qualifier of a column.
         name = re.compile(rf"""(?<!\w){re.escape(table)}(?!["`]?[\w.])""")
         uses = len(name.findall(found["query"]))
         # With OF, another use of the table may have an alias that is not locked.

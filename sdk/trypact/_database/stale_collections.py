@@ -60,7 +60,8 @@ class CollectionChecks:
     def __init__(self, reader: RowReader, *, is_mysql: bool) -> None:
         self._reader = reader
         self._is_mysql = is_mysql
-        # By the owner and the name of each collection.
+        # The comparisons that follow the handler's writes, by the owner and the name of each
+        # collection.
         self.postponed: dict[tuple[Row, Hashable], LinkQuery] = {}
 
     def compare_members(self, read: CollectionRead, locked_at: int) -> bool:
@@ -86,8 +87,9 @@ class CollectionChecks:
             return True
         key = (owner, members.name)
         if not overwrites_unseen:
-            # The locking read would lock a gap that the next collection shares, and their inserts
-            # would deadlock. This write hides no missed commit, so the read can follow it.
+            # The comparison is postponed, because its locking read would lock a gap that the next
+            # collection shares, and their inserts would deadlock. This write hides no missed
+            # commit, so the read can follow it.
             if key not in self.postponed:
                 self.postponed[key] = members.link_query()
             return True

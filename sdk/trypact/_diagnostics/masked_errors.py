@@ -71,7 +71,7 @@ def _members(error: BaseException) -> tuple[BaseException, ...]:
 def _texts(error: BaseException) -> list[str]:
     """Return the message, the representation and the notes of an exception."""
     texts = ["", "", *map(str, getattr(error, "__notes__", ()))]
-    # The application's `__str__` may fail.
+    # A text is skipped if the application's `__str__` fails.
     with suppress(Exception):
         texts[:2] = str(error), repr(error)
     return texts
@@ -89,7 +89,8 @@ def _copy(error: BaseException, secrets: Secrets, members: list[BaseException]) 
             copy = subclass.__new__(subclass)
             format_exception_only(copy)
         except Exception:
-            # The class is final, as pydantic's ValidationError is, or it needs its constructor.
+            # The class cannot be copied if it is final, as pydantic's ValidationError, or needs its
+            # constructor.
             copy = _same_name(kind, Exception)()
         copy.args = (message,)
     for note in notes:

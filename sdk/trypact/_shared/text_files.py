@@ -24,7 +24,7 @@ def decode_text(data: bytes) -> str:
         text, _ = webencodings.decode(data, "utf-8", errors="strict")
     except UnicodeError:
         raise UnicodeError(_NOT_TEXT) from None
-    # UTF-32, and UTF-16 without a mark, would be a secret with zeros between its characters.
+    # UTF-32, or UTF-16 without a byte order mark, would decode with zeros between its characters.
     if "\0" in text:
         raise UnicodeError(_NOT_TEXT)
     return str(text)

@@ -25,7 +25,7 @@ def origins_of(column: Node, queries: list[Node]) -> list[Node]:
         for source in sources:
             if origins := _columns_of(source, column).get(column.name.lower()):
                 return origins
-        # A stored table may have this column, which would hide those of the outer queries.
+        # The search stops, because a stored table may have this column and hide the outer ones.
         if sources:
             break
     return []
@@ -94,7 +94,7 @@ def _columns_of(source: Node, reader: Node) -> dict[str, list[Node]]:
     if any(node is reader for node in source.walk()):
         return {}
     rows = [list(values_of(row)) for row in rows_of(source)]
-    # A column without a name gets that of PostgreSQL's and SQLite's VALUES.
+    # PostgreSQL and SQLite call the unnamed columns of VALUES column1, column2 and so on.
     own_names = [
         value.alias_or_name if isinstance(value, exp.Alias | exp.Column) else f"column{number}"
         for number, value in enumerate(rows[0] if rows else (), 1)

@@ -64,7 +64,7 @@ class _Check:
     def __init__(self, url: str, participants: Sequence[Participant[Any]]) -> None:
         self._url = url
         self._participants = participants
-        # The stores of the fences that are known to be elsewhere.
+        # The tables of the fences that are known not to be in the journal's database.
         self._elsewhere: set[object] = set()
         self._outage_log = OutageLog(logger)
 

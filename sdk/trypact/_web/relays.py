@@ -18,7 +18,7 @@ logger = logging.getLogger("trypact.outbox")
 
 # The commits of this process notify its relay. A poll finds the events of other processes.
 _CONFIG = replace(CONFIG, poll_interval=1.0)
-# Between two searches for the table, which a migration may create after the start.
+# The interval between searches for the outbox's table, which a migration may create later.
 SEARCH_INTERVAL_S = 5.0
 
 
@@ -47,8 +47,8 @@ class _Relays:
         self._outbox = outbox
         self._participants = participants
         self._coordinator = coordinator
-        # Both are by engine. Equal URLs may still lead to different schemas, and a second relay
-        # for one table is harmless.
+        # Both mappings are keyed by the engine and not by its URL, because equal URLs may lead to
+        # different schemas. A second relay for one table is harmless.
         self._searched: dict[object, LocalDatabase] = {}
         self._running: dict[object, tuple[RelayService, asyncio.Task[None]]] = {}
         self._outage_log = OutageLog(logger)

@@ -84,7 +84,7 @@ class _Hooks:
         """Add the hooks next to the transport, because others may copy headers or raise errors."""
         client.event_hooks["request"].append(self._prepare if is_async else self._prepare_sync)
         client.event_hooks["response"].insert(0, self._record if is_async else self._record_sync)
-        # No hook can replace a request, or runs after an error.
+        # `send` is wrapped, because no hook can replace a request or runs after an error.
         send = self._send if is_async else self._send_sync
         client.send = partial(send, vars(client).get("send") or partial(_send_of_class, client))
 

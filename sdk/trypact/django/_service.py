@@ -25,7 +25,7 @@ _KEYS = (
     "REQUEST_TIMEOUT",
     "OBSERVER",
 )
-# These are imported once the models are loaded.
+# The settings with dotted paths, which are imported once the models are loaded.
 _DECLARED = ("PARTICIPANTS", "OUTBOX")
 
 

@@ -55,7 +55,7 @@ class _Run(NamedTuple):
     """A run of the handler that was rolled back."""
 
     claims: Sequence[Claim]
-    # Includes the postponed calls.
+    # The answer of each refused or postponed call.
     refusals: Mapping[Key, HandlerAnswer]
     # The run has refused all its calls, and the database has counted no write.
     is_verified: bool = False
@@ -79,8 +79,7 @@ class BatchRefusals:
     def answer(self, commit: Commit, calls: Sequence[IncomingCall], work: Work) -> list[CallResult]:
         """Return the results of a batch. Raises the errors of `commit`."""
         name = (calls[0].action, calls[0].operation)
-        # Counting needs a query before the handler, which pays only if all calls are likely to be
-        # refused.
+        # Counting writes costs a query, which pays only if all calls are likely to be refused.
         counts_writes = name in self._sold_out
         self._sold_out.discard(name)
         try:

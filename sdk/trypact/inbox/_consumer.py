@@ -45,7 +45,8 @@ _PURGE_MARGIN = 0.1
 OUTAGE_DELAY_S = 1.0
 # The time between searches for stored messages that are due, and between checks of all of them.
 POLL_INTERVAL_S, _CHECK_INTERVAL_S = 1.0, 60.0
-# This is harmless: the broker delivers the message again, and the inbox detects the duplicate.
+# A failed acknowledgement is harmless: the broker delivers the message again, and the inbox detects
+# the duplicate.
 _NOT_ACKNOWLEDGED = "acknowledging message %s failed: %s"
 
 # Takes a connection or a session, and may be async.
@@ -58,7 +59,7 @@ class _Begun(NamedTuple):
     state: State
     # Whether the inbox has stored messages of the same key.
     is_key_stored: bool
-    # Whether it has stored this message, which is to leave its broker before its handler runs.
+    # Whether the inbox has stored this message, which is then acknowledged before its handler runs.
     is_taken_over: bool = False
 
 

@@ -21,8 +21,8 @@ from trypact.outbox._message import Message, set_unchecked
 RETRY_INITIAL_S, RETRY_MAX_S = 1.0, 60.0
 # After this time, another consumer can take a message whose consumer has crashed.
 CLAIM_S = 60.0
-# The same for a message that will probably crash this consumer too, so that it is soon dead. If it
-# is only slow, the other consumer waits for the lock of its row.
+# The shorter time for a message that will probably crash this consumer too, so that it is soon
+# dead. If it is only slow, the other consumer waits for the lock of its row.
 CLAIM_AFTER_CRASH_S = 5.0
 
 

@@ -22,7 +22,8 @@ from trypact.outbox._tables import Statements, has_kind
 
 EVENTS_AND_COPIES = (Kind.EVENT, Kind.COPY)
 NO_SUBSCRIBER = "its topic has no subscriber"
-# Keeps the count cheap if a busy topic has no subscriber on purpose.
+# The count of skipped events stops here, so that it stays cheap if a busy topic has no subscriber
+# on purpose.
 SKIPPED_COUNT_MAX = 10_000
 
 

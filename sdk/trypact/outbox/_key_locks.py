@@ -120,7 +120,8 @@ def _insert_ids(outbox: Table) -> Insert:
     mark = func.concat(lock_id, row_type, ",")
     remember = func.set_config(_HELD, func.left(func.concat(mark, held), _HELD_LENGTH_MAX), True)
     values = {
-        # A number from the sequence could collide with a row, if the sequence is behind.
+        # The row gets a negative number, because one from the sequence could collide with another
+        # row.
         "seq": literal_column("-1 - floor(random() * 1e15)"),
         "id": lock_id,
         "state": literal("NEW"),

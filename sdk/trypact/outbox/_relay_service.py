@@ -28,7 +28,7 @@ NAME_BYTES_MAX = 200
 CONFIG = RelayConfig(poll_interval=0.1, publish_timeout=5, retry_initial=0.5, retry_max=10)
 # Shorter than `publish_timeout`, so that an outage is reported with its cause.
 _REQUEST_TIMEOUT_S = 4.0
-# Older figures mean that the database or the event loop hangs.
+# Figures older than this are outdated, because the database or the event loop hangs.
 _FIGURES_AGE_MAX_S = 60.0
 
 
@@ -51,7 +51,8 @@ class RelayService:
         engine: the engine of the outbox's database.
         outbox: the outbox.
         coordinator: the coordinators' addresses.
-        name: of the outbox, and the same in all of its relays; by default, the database's address.
+        name: the outbox's name, which is the same in all of its relays; by default, the database's
+            address.
         config: the relay's intervals.
 
     Raises InvalidRequest for an invalid address.

@@ -93,7 +93,7 @@ class ExclusiveRelay:
         with connection.begin():
             self._outbox.count_dead(connection)
             if connection.dialect.name == "sqlite":
-                # It has no such lock, and a test has its own file.
+                # SQLite has no such lock and needs none, because each test has its own file.
                 return True
             if connection.dialect.name == "postgresql":
                 return bool(connection.scalar(_POSTGRESQL_LOCK))

@@ -13,7 +13,7 @@ ABSENT: Final[Any] = object()
 class Field(NamedTuple):
     """How an attribute of a model gets its value."""
 
-    # Its names in JSON; none if decoding never sets it.
+    # The field's names in JSON; none if decoding never sets it.
     keys: tuple[object, ...] = ()
     default: object = ABSENT
     factory: object = None

@@ -21,7 +21,8 @@ from weakref import WeakKeyDictionary
 from trypact._database.errors import error_code, is_transient
 from trypact._database.queries import Result
 
-# Assignments for SET. Both can be repeated, because a handler may also publish events.
+# The assignments for SET that begin and end two-phase commit. Both are idempotent, because a
+# handler that publishes events sends them again.
 ATOMIC_MODE = (
     "@trypact_mode = COALESCE(@trypact_mode, @@transaction_mode), transaction_mode = 'twopc'"
 )
@@ -29,8 +30,8 @@ FORMER_MODE = "transaction_mode = COALESCE(@trypact_mode, @@transaction_mode), @
 PROBE = "SELECT @@transaction_mode"
 _UNKNOWN_VARIABLE = 1193
 
-# The results of `is_vitess`. Those of the servers save a round trip on each new connection, of
-# which Django by default opens one for each request.
+# The results of `is_vitess`, by connection and by server. The second cache saves a round trip on
+# each new connection, and Django by default opens one for each request.
 _by_connection: WeakKeyDictionary[object, bool] = WeakKeyDictionary()
 _by_server: dict[object, bool] = {}
 
@@ -83,7 +84,8 @@ def _has_transaction_mode(send: Callable[[str], object]) -> bool | None:
             code = error_code(error)
             if code == _UNKNOWN_VARIABLE:
                 return False
-            # The client library's errors have no number, or one from 2000 to 2999.
+            # These errors are outages and no rejections. Those of the client library have no
+            # number, or one from 2000 to 2999.
             if is_transient(error) or isinstance(code, str) or code in range(2000, 3000):
                 raise
             send("SELECT 1")

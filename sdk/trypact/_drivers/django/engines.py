@@ -5,7 +5,8 @@ from sqlalchemy import URL, Engine, create_engine
 
 from trypact._drivers.django.transaction import dialect_of
 
-# The URL has the first argument. The others convert values as Django's ORM expects them.
+# The connection arguments that the engine does not take from Django. The URL has the database, and
+# the others convert values for Django's ORM.
 _OMITTED = ("database", "context", "cursor_factory", "conv", "detect_types")
 
 

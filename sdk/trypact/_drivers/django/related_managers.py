@@ -36,7 +36,7 @@ class _ManagedMembers(Members):
         super().__init__((self._through or manager.model, *manager.core_filters))
 
     def loaded(self) -> set[Hashable] | None:
-        # A filter, a count or a list of values leaves this query set unevaluated.
+        # The cache stays None if the handler has only filtered, counted or listed values.
         members = getattr(self._rows, "_result_cache", None)
         if members is None:
             return None
@@ -141,7 +141,7 @@ def _writing(method: Method) -> Method:
         if not running_checks():
             return method(self, *objs, **options)
         if name == "set":
-            # The argument may be a lazy read of this collection.
+            # The argument is evaluated first, because it may be a lazy read of this collection.
             objs = (tuple(objs[0] if objs else options.pop("objs")), *objs[1:])
         is_removal = name in {"remove", "clear"} or bool(options.get("clear"))
         _before_write(self, name, objs, is_removal=is_removal)
@@ -163,7 +163,7 @@ def _before_write(manager: Manager, name: str, objs: Sequence[Any], *, is_remova
     # Even `add` locks the owner, because a concurrent `set` would remove the new member.
     checks.before_collection_write(state, row, members, overwrites_unseen=is_removal)
     if not through:
-        # The foreign key is a column of each member.
+        # The members are checked too, because this write changes the foreign key in their rows.
         written = [each for each in objs if isinstance(each, manager.model)]
         checks.before_write((each._state, row_of(each)) for each in written)
 

@@ -218,7 +218,7 @@ def _after_save(instance: Model, using: str, created: bool, **_: object) -> None
 
 
 def _checks_of_write(rows: QuerySet) -> RowChecks | None:
-    # `db` names the database for writes only in a query set that locks or writes.
+    # `select_for_update` is needed, because `db` otherwise names the database for reads.
     return checks_on(rows.select_for_update().db) if running_checks() else None
 
 

@@ -133,7 +133,10 @@ class _Asyncpg(_AsyncDriver):
     def adapt_checkout(
         self, dialect: Dialect, record: ConnectionPoolEntry, backend_pid: int
     ) -> None:
-        """Make the pool replace the first such connection, because only a new one takes options."""
+        """Make the pool replace the first connection that leads to a pooler.
+
+        asyncpg accepts the options for a pooler only when it opens a new connection.
+        """
         driver: Any = record.driver_connection
         if _IS_ADAPTED not in record.info and driver.get_server_pid() != backend_pid:
             _pooled.add(dialect)

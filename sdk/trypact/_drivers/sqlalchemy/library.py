@@ -28,7 +28,8 @@ _HAS_ATOMIC_MODE = "trypact.has_atomic_mode"
 class _SqlAlchemy(Library):
     def handle_types(self) -> Mapping[type, Handle]:
         types: dict[type, Handle] = {Connection: Handle.CONNECTION}
-        # Before the import of a module, no value has one of its types.
+        # The ORM is not imported here, because no session can exist before the application imports
+        # it.
         if orm := sys.modules.get("sqlalchemy.orm"):
             types |= {orm.Session: Handle.SESSION, orm.scoped_session: Handle.SCOPED_SESSION}
         if extension := sys.modules.get("sqlalchemy.ext.asyncio"):
@@ -82,7 +83,7 @@ class _SqlAlchemy(Library):
             index.create(opened, checkfirst=True)
 
     def run_queries[ResultT](self, connection: Any, plan: QueryPlan[ResultT]) -> ResultT:
-        # A session may choose another database each time, so it chooses only once.
+        # The connection is resolved once, because a session may choose another database each time.
         return super().run_queries(_connection_of(connection), plan)
 
     async def run_queries_async[ResultT](
@@ -92,7 +93,7 @@ class _SqlAlchemy(Library):
         return result
 
     def call_after_commit(self, connection: Any, callback: Callable[[], object]) -> None:
-        """Wait for the return to the pool, because SQLAlchemy has no event after a COMMIT."""
+        """Call back when the connection returns to its pool, as no event follows a COMMIT."""
         handle = getattr(connection, "sync_session", connection)
         opened = _connection_of(getattr(handle, "sync_connection", handle))
         _listen_to_pool(opened, "checkin", _on_checkin)

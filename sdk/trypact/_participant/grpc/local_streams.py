@@ -23,7 +23,7 @@ class LocalStreams:
     """The streams of one participant server. Create it on that server's event loop.
 
     Args:
-        coordinator: of this process.
+        coordinator: the embedded coordinator of this process.
         handle_call: runs one call.
     """
 

@@ -49,10 +49,11 @@ class StoreSignatures:
         """Return the signature of the argument `store`. Raises InvalidRequest."""
         if not callable(function):
             raise InvalidRequest(f"{_RULE}, got a {type(function).__name__}")
-        # Attributes such as `__wrapped__` change the signature of a function.
+        # A function with attributes is not cached, because `__wrapped__` and others change its
+        # signature.
         if not isinstance(function, FunctionType) or vars(function):
             return self._inspect(function)
-        # Functions with equal code can still differ in these.
+        # Functions with the same code can still differ in their globals, annotations and defaults.
         variant = (
             id(function.__globals__),
             _annotations(function),
@@ -85,7 +86,7 @@ class StoreSignatures:
 
 
 def _annotations(function: FunctionType) -> dict[str, object]:
-    # A ForwardRef is equal only to those of the same function.
+    # A ForwardRef becomes text, because it is equal only to those of the same function.
     return {
         name: each.evaluate(format=Format.STRING) if isinstance(each, ForwardRef) else each
         for name, each in get_annotations(function, format=Format.FORWARDREF).items()

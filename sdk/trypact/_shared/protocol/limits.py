@@ -101,7 +101,8 @@ HTTP_WAIT_MS_MAX = 300_000
 HTTP_CONNECTIONS_MAX = 4096
 
 TIMELINE_ENTRIES_MAX = 1024
-# At least TRY_HANDLER_FAILURES_MAX, because that budget counts entries.
+# The timeline keeps this many equal answers of a branch. It must be at least
+# TRY_HANDLER_FAILURES_MAX, because that budget counts the entries.
 REPEATED_ANSWERS_MAX = 8
 PAGE_SIZE_MAX = 1000
 REMAINING_COUNT_MAX = 10_000
@@ -136,18 +137,18 @@ ACTIONS_MAX = 256
 # and then in each second.
 REGISTRATIONS_BURST_MAX = 2 * INSTANCES_MAX
 REGISTRATIONS_PER_SECOND_MAX = 10
-# A coordinator remembers the instance of the Try for so many open branches, the newest ones.
+# A coordinator remembers which instance has run the Try for this many open branches, the newest.
 AFFINITY_BRANCHES_MAX = 50_000
-# A deregistration waits so long for the open branches of its instance. Libraries give it 2 seconds.
+# A deregistration waits this long for its instance's open branches. Libraries give it 2 seconds.
 DEREGISTRATION_WAIT_MS_MAX = 1_000
-# A command waits so long until the other coordinators have loaded its change of a registration.
+# A command waits this long until the other coordinators have loaded its change of a registration.
 REGISTRY_WAIT_MS_MAX = 6_000
-# One request to register a new subscription waits so long for that, and must then be retried,
-# because libraries and proxies give it little more than 2 seconds.
+# The registration of a new subscription waits this long for the other coordinators, and must then
+# be retried, because libraries and proxies give it little more than 2 seconds.
 SUBSCRIPTION_WAIT_MS_MAX = 1_500
 # The subscriptions that a participant keeps although its release lacks their actions.
 INHERITED_TOPICS_MAX = 256
-# The outboxes whose relays report their backlog, and the name of each.
+# The most outboxes whose relays can report their backlog, and the longest name of one.
 OUTBOXES_MAX = 1024
 OUTBOX_NAME_BYTES_MAX = 200
 # The payloads that a relay has in flight. A claim takes at most an eighth of the free bytes.

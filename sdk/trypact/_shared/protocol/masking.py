@@ -18,11 +18,13 @@ DEFAULT_KEYS = "password,token,secret,card,iban,cvv"
 # key by mistake leaks nothing, because a name that contains the key contains its parts too.
 _SEPARATOR_CATEGORIES = frozenset(("Zs", "Zl", "Zp", "Cc", "Cf", "Cs", "Ps", "Pe", "Pi", "Pf"))
 _SEPARATORS = re.compile(r"""\\[nrt]|[,;:|/+&=<>*"'`\\\u3001\uff0c\uff1b\ufffd]""")
-# A shorter value, such as the month of a card, occurs in most texts by chance.
+# A shorter secret, such as the month of a card, is not masked, because it occurs in most texts by
+# chance.
 _SECRET_CHARACTERS_MIN = 3
 # Databases and validators truncate and escape a value, so each piece of this length is masked.
 _PIECE_CHARACTERS = 8
-# The places where databases, drivers and ORMs quote values. These may come from another payload.
+# Matches the places where databases, drivers and ORMs quote values. These values are always masked,
+# because they may come from another payload.
 _QUOTED_VALUES = re.compile(
     r"(Failing row contains |Key \([^=\n]*\)=|\[parameters: |\nparams: |dup key: "
     r"|Duplicate entry |ncorrect \w+ value: |invalid input (?:syntax|value) for [^:\n]*: )"

@@ -19,8 +19,9 @@ _REFUSED = "TP001"
 # A setting of the transaction that has run `revocation_after_restore`.
 _HAS_REVOKED = "trypact.has_revoked"
 
-# It includes the tables next to the named ones that the role uses too, because a service that only
-# publishes an event, for example, has no component that would check the outbox.
+# The query for the grants that a restore has made. Besides the named tables, it includes the tables
+# next to them that the role uses too, because a service that only publishes an event, for example,
+# has no component that would check the outbox.
 _RESTORED_GRANTS = """\
 WITH restored AS (
   SELECT DISTINCT t.oid, t.relowner, grantor, grantee
@@ -33,7 +34,7 @@ WITH restored AS (
     AND privilege_type = 'TRUNCATE' AND grantee <> t.relowner
     AND grantee IN (to_regrole('anon'), to_regrole('authenticated')))"""
 
-# NULL if the current role can revoke all of these grants.
+# The message for a role that cannot revoke all of these grants; NULL if the current role can.
 _REFUSAL = """\
 SELECT 'trypact: public roles have all privileges on its tables, as after a restore; '
   || string_agg('as ' || grantor::regrole || ', run: ' || statements, ' ')

@@ -80,7 +80,8 @@ WHERE xid > {after} AND xid <= {last} AND details IS NULL AND CASE status
   ELSE {has_fact}
     OR {has_header} END"""
 _FINISHED = "('CONFIRMED', 'CANCELLED', 'DELIVERED')"
-# An earlier status has left the reason of a finished row behind, unless that row was skipped.
+# The condition that a row's reason still holds a fact. In a finished row it is left over from an
+# earlier status, unless that row was skipped.
 _HAS_FACT = f"reason <> ''\n    AND (status NOT IN {_FINISHED} OR reason LIKE 'skipped: %')"
 _IS_REFUSED_DELIVERY = (
     "unconverted_kind IN ('message', 'notice')\n      AND reason LIKE 'runs again%'"
@@ -143,7 +144,8 @@ class _FenceConversion(Conversion):
         ]
 
     def tidying(self, table: str, after: str, last: str) -> Sequence[str]:
-        # A counter has left a reason in each of its finished rows. Cleanup deletes the other rows.
+        # A counter of 0.9.0 has left a reason in each finished row. Rows past the limit wait for
+        # cleanup.
         left_behind = f"xid > {after} AND xid <= {last} AND status IN {_FINISHED} AND reason <> ''"
         return [f"UPDATE {table} SET reason = ''\n  WHERE {left_behind}"]
 

@@ -121,7 +121,8 @@ class RedisPublisher:
         self._durability = Durability(
             redis, has_declared_replicas=replicas is not None, is_declared_durable=durable
         )
-        # By slot: the state in which its primary has passed the check.
+        # For each slot of the cluster, the replication state in which its primary has passed the
+        # check.
         self._passed: dict[int, Replication | None] = {}
         # By stream, as of its last message.
         self._lags_ms: dict[str, int] = {}

@@ -192,7 +192,8 @@ class Branch(NamedTuple):
     xid: str
     branch_id: str
     payload: bytes
-    # As long as that of a coordinator, so that a provider's sandbox checks the length of the keys.
+    # The prefix is as long as a coordinator's, so that a provider's sandbox checks the keys'
+    # length.
     key_prefix: str = "0123456789/"
 
     def with_new_xid(self, branch_id: str) -> Branch:
