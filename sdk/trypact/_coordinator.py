@@ -1,6 +1,17 @@
-"""The module through which the SDK starts a coordinator in its own process.
+"""The seam between the SDK and the coordinator: the only module of the SDK that imports it.
 
-The coordinator's package is imported at the first use, because it needs the extra `server`.
+The SDK runs a coordinator in its own process for two purposes:
+
+* A web application starts one with `embedded_coordinator`, and sends its requests to the resulting
+  `EmbeddedCoordinator`. `place_beside_fence` returns the `Place` of its journal.
+* The test kit connects its clients and participants to a `SimulatedCoordinator`, whose `History`
+  has the trace and checks atomicity. `run_conformance` calls a participant as a coordinator would.
+
+These names exist only for the SDK. Their arguments and results are built-in types, the messages of
+`trypact.v1` and the types of `trypact._shared`, so the coordinator's core, ports and runtime can
+change without the SDK. If the SDK needs more, add a method to one of these classes.
+
+Each name is imported at its first use, because it needs the extra `server` or `testing`.
 """
 
 from collections.abc import AsyncIterator, Iterable
@@ -9,16 +20,22 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 lazy from trypact_coordinator.core.errors import CannotListen, CoordinatorError, JournalMoved
 lazy from trypact_coordinator.embedded.coordinator import EmbeddedCoordinator, import_all
 lazy from trypact_coordinator.embedded.journal_place import Place, place_beside_fence
+lazy from trypact_coordinator.testing.conformance import run_conformance
+lazy from trypact_coordinator.testing.history import History
+lazy from trypact_coordinator.testing.simulated_coordinator import SimulatedCoordinator
 
 from trypact._shared.optional_imports import requires_extra
 from trypact.errors import EndpointTaken, InvalidRequest
 
 __all__ = [
     "EmbeddedCoordinator",
+    "History",
     "Place",
+    "SimulatedCoordinator",
     "embedded_coordinator",
     "import_coordinator",
     "place_beside_fence",
+    "run_conformance",
 ]
 
 

@@ -148,15 +148,22 @@ def test_participant_serve_without_a_library_names_the_extras(
     assert f"needs {library}; {advice}" in process.stderr
 
 
-@pytest.mark.parametrize("library", ["click", "msgspec"])
-def test_cli_without_the_server_extra_names_it(library: str) -> None:
+@pytest.mark.parametrize(
+    ("library", "name", "extra"),
+    [
+        ("click", "dev", "server"),
+        ("msgspec", "dev", "server"),
+        ("msgspec", "conformance", "testing"),
+    ],
+)
+def test_cli_without_an_extra_names_it(library: str, name: str, extra: str) -> None:
     command = "from trypact_coordinator.cli.entry import main; sys.exit(main())"
-    process = without(library, f"sys.argv = ['trypact', 'dev']; {command}")
+    process = without(library, f"sys.argv = ['trypact', '{name}']; {command}")
     assert process.returncode == 1
     error, cause, fix = process.stderr.splitlines()
     assert error.startswith("error: ")
     assert cause == f"cause: it needs {library}"
-    assert fix == f"  fix: {hint('server')}"
+    assert fix == f"  fix: {hint(extra)}"
 
 
 def with_dependencies(requirements: Iterable[Requirement], extra: str = "") -> Iterator[str]:

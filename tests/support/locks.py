@@ -10,13 +10,15 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from trypact._enums import Kind, Operation
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest, CaseRun
-from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.lost_updates import LOST_UPDATE
-from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
-from trypact.testing._conformance_suite.target import Target
+from trypact._enums import Kind
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.report import CaseResult, CaseStatus
+from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.case_run import CaseRun
+from trypact_coordinator.testing.conformance.cases import CASES
+from trypact_coordinator.testing.conformance.lost_updates import LOST_UPDATE
+from trypact_coordinator.testing.conformance.target import Target
 
 from tests.support.waiting import SECONDS_MAX
 

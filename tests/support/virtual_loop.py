@@ -8,8 +8,8 @@ from concurrent.futures import Executor, Future
 from contextlib import nullcontext
 from typing import Any
 
+from trypact._shared.testing.virtual_loop import VirtualLoop
 from trypact.testing import Environment
-from trypact.testing._virtual_loop import VirtualLoop
 from trypact.testing._virtual_time import Work
 
 

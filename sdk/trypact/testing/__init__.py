@@ -1,7 +1,6 @@
 """Tools to test participants: a coordinator on virtual time, a conformance suite, a simulator.
 
-Needs the extra `testing`. Only this package of the SDK may import the coordinator, and no
-other package of the SDK may import this one.
+Needs the extra `testing`.
 
     >>> from trypact.testing import Environment, assert_atomic
     >>> async with Environment([inventory]) as env:
@@ -12,14 +11,9 @@ other package of the SDK may import this one.
 from trypact._shared.optional_imports import requires_extra
 
 with requires_extra("trypact.testing", "testing"):
+    from trypact._shared.testing.report import CaseResult, CaseStatus, NotConformant, Report
     from trypact.testing._atomicity import NotAtomic, assert_atomic
-    from trypact.testing._conformance_suite import conformance
-    from trypact.testing._conformance_suite.report import (
-        CaseResult,
-        CaseStatus,
-        NotConformant,
-        Report,
-    )
+    from trypact.testing._conformance import conformance
     from trypact.testing._environment import Environment
     from trypact.testing._faults import Script
     from trypact.testing._redirection import XidReused

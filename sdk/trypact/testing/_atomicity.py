@@ -1,26 +1,12 @@
 """Checks that transactions were atomic, by the answers that participants returned."""
 
-from collections.abc import Awaitable, Callable, Iterator
-
-from trypact_coordinator.core.events import Answer, Ok, Pending
-from trypact_coordinator.core.sentences import stuck_reason
-from trypact_coordinator.core.transaction import (
-    Branch,
-    BranchState,
-    Decision,
-    DeliverOn,
-    Kind,
-    Operation,
-    Transaction,
-)
+from collections.abc import Awaitable, Callable
 
 from trypact.testing._environment import Environment
 from trypact.testing._probes import read
 
 # A check of the business state; it fails by raising AssertionError or returning False.
 type Check = Callable[[], "bool | Awaitable[bool | None] | None"]
-
-_ON = {DeliverOn.CONFIRM: Decision.CONFIRM, DeliverOn.CANCEL: Decision.CANCEL}
 
 
 class NotAtomic(AssertionError):
@@ -53,11 +39,11 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
         if probed.violation:
             raise NotAtomic(f"{action}: {probed.violation}\n\n{env.timeline()}")
     for tx in still_open:
-        waited = f"is still open after {hours:g} virtual hours"
-        raise _not_atomic(env, tx, f"is stuck: {stuck_reason(tx)}" if tx.stuck else waited)
-    for tx in env.transactions():
-        for violation in violations(env, tx):
-            raise _not_atomic(env, tx, violation)
+        if tx.stuck:
+            raise _not_atomic(env, tx.xid, f"is stuck: {env.history.stuck_reason(tx.xid)}")
+        raise _not_atomic(env, tx.xid, f"is still open after {hours:g} virtual hours")
+    for xid, violation in env.history.violations():
+        raise _not_atomic(env, xid, violation)
     for check in checks:
         name = getattr(check, "__name__", repr(check))
         try:
@@ -68,72 +54,5 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
             raise NotAtomic(f"check {name} failed\n\n{env.timeline()}")
 
 
-def _not_atomic(env: Environment, tx: Transaction, violation: str) -> NotAtomic:
-    return NotAtomic(f"transaction {tx.xid} {violation}\n\n{env.timeline(tx.xid)}")
-
-
-def violations(env: Environment, tx: Transaction) -> Iterator[str]:
-    """Yield the violations of atomicity of a closed transaction."""
-    for branch in tx.branches:
-        answers = env.history.answers(tx.xid, branch.spec.id)
-        branch_text = f"has a branch {branch.spec.id} ({branch.spec.action}) that"
-        for violation in illegal_answers(answers):
-            yield f"{branch_text} {violation}"
-        if branch.state is not BranchState.SKIPPED:
-            for violation in _partial_effects(tx, branch, answers):
-                yield f"{branch_text} {violation}"
-
-
-def illegal_answers(answers: list[tuple[Operation, Answer]]) -> Iterator[str]:
-    """Yield the answers of one branch that the protocol forbids, whatever the order of calls."""
-    done: dict[Operation, Ok] = {}
-    tried = False
-    for operation, answer in answers:
-        if isinstance(answer, Pending):
-            tried = tried or operation is Operation.TRY
-        if not isinstance(answer, Ok):
-            continue
-        if operation is Operation.TRY and Operation.CANCEL in done:
-            yield "answered OK to a Try after its Cancel"
-        if operation is Operation.CONFIRM and Operation.CANCEL in done:
-            yield "answered OK to a Confirm after its Cancel"
-        if operation is Operation.CONFIRM and not tried:
-            yield "answered OK to a Confirm without a Try"
-        if operation is Operation.CANCEL and Operation.CONFIRM in done:
-            yield "answered OK to a Cancel after its Confirm"
-        first = done.setdefault(operation, answer)
-        if operation in (Operation.TRY, Operation.DELIVER) and first.result != answer.result:
-            yield f"returned a different result for a duplicate {operation.name.capitalize()}"
-        tried = tried or operation is Operation.TRY
-
-
-def _partial_effects(
-    tx: Transaction, branch: Branch, answers: list[tuple[Operation, Answer]]
-) -> Iterator[str]:
-    done = {operation for operation, answer in answers if isinstance(answer, Ok)}
-    started = {operation for operation, answer in answers if isinstance(answer, Ok | Pending)}
-    spec = branch.spec
-    if spec.is_delivery:
-        is_due = _ON.get(spec.on, tx.decision) is tx.decision
-        if is_due and branch.state is BranchState.NOT_NEEDED:
-            if Operation.DELIVER in started:
-                yield "was delivered, although it was cancelled"
-        elif spec.kind is Kind.MESSAGE and is_due and Operation.DELIVER not in started:
-            yield "was never delivered"
-        if not is_due and Operation.DELIVER in started:
-            yield f"was delivered, although the decision is {tx.decision.name}"
-    elif tx.decision is Decision.CONFIRM:
-        if Operation.TRY not in started:
-            yield "was never tried, although the transaction is confirmed"
-        if spec.kind is Kind.TCC and Operation.CONFIRM not in started:
-            yield "was never confirmed"
-        if Operation.CANCEL in done:
-            yield "was cancelled, although the transaction is confirmed"
-    elif Operation.CANCEL not in started and (
-        Operation.TRY in done
-        # A pivot has no Cancel, so its completer undoes a pending Try that it refuses.
-        or (Operation.TRY in started and not spec.pivot)
-    ):
-        yield "was not cancelled after its Try, although the transaction is cancelled"
-    elif Operation.CONFIRM in started:
-        yield "was confirmed, although the transaction is cancelled"
+def _not_atomic(env: Environment, xid: str, violation: str) -> NotAtomic:
+    return NotAtomic(f"transaction {xid} {violation}\n\n{env.timeline(xid)}")

@@ -13,12 +13,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import NamedTuple, Protocol, Self
 
-from trypact_coordinator.core.events import Answer, Pending, Refused, Retry, Unknown
-from trypact_coordinator.core.step_result import Call
-
+from trypact._shared.protocol.limits import RETRY_AFTER_MS_MAX
 from trypact._shared.protocol.text import shorten
+from trypact._shared.testing.calls import Call, NetworkError, Reply
+from trypact._shared.testing.virtual_loop import wait_forever
 from trypact.errors import InvalidRequest
-from trypact.testing._crashable_coordinator import wait_forever
+from trypact.v1.transaction_pb2 import Answer
 
 
 class Deliver(Protocol):
@@ -34,7 +34,7 @@ class Fault(NamedTuple):
 
     # For the trace.
     name: str
-    apply: Callable[[Call, Deliver], Awaitable[Answer]]
+    apply: Callable[[Call, Deliver], Awaitable[Reply]]
 
 
 class Script:
@@ -115,7 +115,7 @@ class Script:
     def retry_later(self, seconds: float = 1.0, times: int = 1) -> Self:
         """Respond with RETRY. The participant does not receive the calls."""
         _require_not_negative("seconds", seconds)
-        retry = Retry(round(seconds * 1000))
+        retry = retry_after(round(min(seconds * 1000, RETRY_AFTER_MS_MAX)))
         return self._add(Fault(f"RETRY in {seconds:g} s", _always(retry)), times)
 
     def pending(self, times: int = 1) -> Self:
@@ -147,43 +147,55 @@ class Script:
         return self
 
 
-async def _lose_reply(call: Call, deliver: Deliver) -> Answer:
+async def _lose_reply(call: Call, deliver: Deliver) -> Reply:
     await deliver(call)
     return await wait_forever()
 
 
-async def _lose_commit(call: Call, deliver: Deliver) -> Answer:
+async def _lose_commit(call: Call, deliver: Deliver) -> Reply:
     await deliver(call, crash=True)
     return PARTICIPANT_CRASHED
 
 
-async def _duplicate(call: Call, deliver: Deliver) -> Answer:
+async def _duplicate(call: Call, deliver: Deliver) -> Reply:
     await deliver(call)
     return await deliver(call)
 
 
-async def _delay(seconds: float, call: Call, deliver: Deliver) -> Answer:
+async def _delay(seconds: float, call: Call, deliver: Deliver) -> Reply:
     await asyncio.sleep(seconds)
     return await deliver(call)
 
 
-def _always(answer: Answer) -> Callable[[Call, Deliver], Awaitable[Answer]]:
-    async def apply(call: Call, deliver: Deliver) -> Answer:
-        return answer
+def _always(reply: Reply) -> Callable[[Call, Deliver], Awaitable[Reply]]:
+    async def apply(call: Call, deliver: Deliver) -> Reply:
+        return reply
 
     return apply
 
 
+def retry_after(after_ms: int) -> Answer:
+    """Return the answer RETRY."""
+    return Answer(retry=Answer.Retry(after_ms=after_ms))
+
+
+def refusal(reason: str) -> Answer:
+    """Return the answer REFUSED."""
+    return Answer(refused=Answer.Refused(reason=shorten(reason)))
+
+
 def _refuse(reason: str) -> Fault:
-    return Fault("REFUSED", _always(Refused(shorten(reason))))
+    return Fault("REFUSED", _always(refusal(reason)))
 
 
 # The answer that the coordinator receives after a crash of the participant.
-PARTICIPANT_CRASHED = Unknown("UNAVAILABLE: injected fault: participant crashed before its commit")
-PENDING_FAULT = Fault("PENDING", _always(Pending()))
+PARTICIPANT_CRASHED = NetworkError(
+    "UNAVAILABLE: injected fault: participant crashed before its commit"
+)
+PENDING_FAULT = Fault("PENDING", _always(Answer(pending=Answer.Pending())))
 _FAIL = Fault(
     "participant unreachable",
-    _always(Unknown("UNAVAILABLE: injected fault: participant unreachable")),
+    _always(NetworkError("UNAVAILABLE: injected fault: participant unreachable")),
 )
 _HANG = Fault("call lost", lambda call, deliver: wait_forever())
 

@@ -6,17 +6,15 @@ import itertools
 import logging
 from collections.abc import Sequence
 from concurrent.futures import Executor
-
-from trypact_coordinator.core.events import Answer, Unknown
-from trypact_coordinator.ports import FenceRequest
-from trypact_coordinator.transport import fence_wire, wire
+from typing import Any
 
 from trypact._enums import Operation
 from trypact._participant.calls.fence_service import FenceService
 from trypact._participant.calls.runner import Runner
 from trypact._participant.calls.scheduler import ContextFactory, Scheduler
 from trypact._participant.grpc.server import ParticipantServicer
-from trypact.v1 import participant_pb2, transaction_pb2
+from trypact._shared.testing.calls import Call
+from trypact.v1.transaction_pb2 import Answer
 
 logger = logging.getLogger("trypact.testing")
 
@@ -52,31 +50,21 @@ class InProcessParticipant:
         self._idle = asyncio.Event()
         self._idle.set()
 
-    async def call(
-        self, body: participant_pb2.BranchCall, operation: Operation, decision: int
-    ) -> Answer:
+    async def call(self, call: Call) -> Answer:
         """Answer one call. Its handler continues if the caller is cancelled."""
-        (answer,) = await self.call_together([body], operation, decision)
+        (answer,) = await self.call_together([call])
         return answer
 
-    async def call_together(
-        self, bodies: Sequence[participant_pb2.BranchCall], operation: Operation, decision: int
-    ) -> list[Answer]:
+    async def call_together(self, calls: Sequence[Call]) -> list[Answer]:
         """Answer calls that reach one instance at once, as those of one message do."""
         servicer = next(self._servicers)
-        replies = [self._submit(servicer, body, operation, decision) for body in bodies]
-        return [wire.decode(await reply) for reply in replies]
+        replies = [self._submit(servicer, call) for call in calls]
+        return [await reply for reply in replies]
 
-    def _submit(
-        self,
-        servicer: ParticipantServicer,
-        body: participant_pb2.BranchCall,
-        operation: Operation,
-        decision: int,
-    ) -> asyncio.Future[transaction_pb2.Answer]:
-        reply: asyncio.Future[transaction_pb2.Answer] = asyncio.get_running_loop().create_future()
+    def _submit(self, servicer: ParticipantServicer, call: Call) -> asyncio.Future[Answer]:
+        reply: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 
-        def on_reply(answer: transaction_pb2.Answer) -> None:
+        def on_reply(answer: Answer) -> None:
             self._calls -= 1
             if not self._calls:
                 self._idle.set()
@@ -85,13 +73,12 @@ class InProcessParticipant:
 
         self._calls += 1
         self._idle.clear()
-        servicer.handle_call(body, operation, decision, on_reply)
+        servicer.handle_call(call.body, Operation(call.operation), call.decision, on_reply)
         return reply
 
-    async def call_fence[AnswerT](self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
-        """Answer a request to the fence."""
-        response = await self._fence_service.answer(fence_wire.message_of(request))
-        return fence_wire.answer_of_message(request, response.SerializeToString())
+    async def call_fence(self, request: Any) -> Any:
+        """Return the response to a request that runs no handler, such as an `InspectRequest`."""
+        return await self._fence_service.answer(request)
 
     async def close(self, grace: float = SHUTDOWN_GRACE_S) -> None:
         """Wait for running handlers. A thread that does not return is abandoned."""

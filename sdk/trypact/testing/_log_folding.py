@@ -5,8 +5,8 @@ import logging
 from collections import Counter
 from collections.abc import Iterator
 
-from trypact.testing._history import REPEATS_SHOWN
-
+# Repetitions of a record that the log shows before it omits further ones.
+REPEATS_SHOWN = 3
 _LOGGERS = ("trypact.participant", "trypact.fence")
 
 

@@ -6,22 +6,13 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from trypact_coordinator.core.events import Answer, Ok, Pending
-from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Kind, Operation
+from trypact._enums import Kind, Operation
+from trypact._shared.testing.calls import Call
+from trypact._shared.testing.probe_findings import NEVER_CHANGED, OUTSIDE_THE_FENCE
+from trypact.v1.transaction_pb2 import Answer
 
 # Returns the business state as any comparable value; sync or async.
 type Probe = Callable[[], Any]
-
-_REMEDY = "Write through the connection, session or transaction that the handler receives."
-OUTSIDE_THE_FENCE = (
-    "The handler's effects remain after a rollback, so they are outside of the fence's local "
-    f"transaction, and a retry repeats them. {_REMEDY}"
-)
-NEVER_CHANGED = (
-    "The calls succeeded, but the probe never changed: either it does not read the action's "
-    f"effects, or the handlers' writes are never committed. {_REMEDY}"
-)
 
 
 async def read(probe: Probe) -> Any:
@@ -53,22 +44,22 @@ class ProbedAction:
         is_lost = self._has_completed and not self._has_effects
         return self._violation or (NEVER_CHANGED if is_lost else "")
 
-    async def call(self, call: Call, send: Callable[..., Awaitable[Answer]]) -> Answer:
+    async def call(self, call: Call, send: Callable[[Call], Awaitable[Answer]]) -> Answer:
         """Send a call after its rehearsal, and return its answer."""
         before = await self._read()
-        await send(rehearsal=True)
+        await send(call.with_fields(rehearsal=True))
         if (after := await self._read()) != before and not self._violation:
             self._violation = (
-                f"a rehearsal of the {call.operation.name.capitalize()} of {call.xid} changed the "
+                f"a rehearsal of the {call.operation.capitalize()} of {call.body.xid} changed the "
                 f"probe from {before!r} to {after!r}. {OUTSIDE_THE_FENCE}"
             )
-        answer = await send(rehearsal=False)
+        answer = await send(call)
         # A completer writes the effects of a pending operation, between the calls.
-        self._has_effects |= isinstance(answer, Pending) or await self._read() != before
+        self._has_effects |= answer.HasField("pending") or await self._read() != before
         # Only a complete branch must have an effect, because the Try of a tcc branch may only read.
-        last = {Kind.TCC: Operation.CONFIRM, Kind.SAGA: Operation.TRY}
-        is_last = call.operation is last.get(call.branch.kind, Operation.DELIVER)
-        self._has_completed |= is_last and isinstance(answer, Ok)
+        last = {Kind.TCC.number: Operation.CONFIRM, Kind.SAGA.number: Operation.TRY}
+        is_last = call.operation == last.get(call.body.kind, Operation.DELIVER)
+        self._has_completed |= is_last and answer.HasField("ok")
         return answer
 
     async def _read(self) -> Any:

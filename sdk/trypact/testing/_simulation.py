@@ -17,16 +17,14 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from trypact_coordinator.core.events import Answer, Retry, Unknown
-from trypact_coordinator.core.step_result import Call
-
 from trypact._branch import Branch
 from trypact._participant.participant import Participant
+from trypact._shared.testing.calls import Call, NetworkError, Reply
 from trypact._shared.text_files import read_variable
 from trypact.errors import InvalidRequest, OutcomeUnknown, TransactionCancelled
 from trypact.testing._atomicity import Check, assert_atomic
 from trypact.testing._environment import Environment
-from trypact.testing._faults import PARTICIPANT_CRASHED
+from trypact.testing._faults import PARTICIPANT_CRASHED, retry_after
 from trypact.testing._probes import Probe
 
 MakeParticipants = Callable[[], "Iterable[Participant] | Awaitable[Iterable[Participant]]"]
@@ -44,7 +42,7 @@ _EXECUTE_ATTEMPTS_MAX = 10
 _SETTLE_HOURS_MAX = 2.0
 _CRASH = "participant crashed before its commit"
 _FAULTS = ("call lost", "call delayed", "delivered twice", "reply lost", "RETRY", _CRASH)
-_LOST = Unknown("UNAVAILABLE: injected fault: call or reply lost")
+_LOST = NetworkError("UNAVAILABLE: injected fault: call or reply lost")
 
 
 class SimulationFailed(AssertionError):
@@ -227,9 +225,8 @@ class FaultInjector(Environment):
     async def _restart_after_crashes(self) -> None:
         """Restart the coordinator after each crash, with a random delay."""
         while True:
-            await self._coordinator.crashed
+            await self._coordinator.wait_crashed()
             await self._sleep_up_to(2.0)
-            self._store.crash()
             await self._start()
 
     def _schedule_crash(self) -> None:
@@ -251,7 +248,7 @@ class FaultInjector(Environment):
         while not self.running:
             await self.advance(seconds=1)
 
-    async def _serve(self, call: Call) -> Answer:
+    async def _serve(self, call: Call) -> Reply:
         """Deliver a call and its reply, with random delays and faults."""
         deliver = super()._serve
         if self._inject(call, "delivered twice"):
@@ -263,7 +260,7 @@ class FaultInjector(Environment):
             await self._sleep_up_to(_DELAY_S_MAX)
             return _LOST
         if self._inject(call, "RETRY"):
-            return Retry(self._rng.choice((0, 5, 300)))
+            return retry_after(self._rng.choice((0, 5, 300)))
         await self._sleep_up_to(self._latency_s)
         if self._inject(call, _CRASH):
             await self._deliver(call, crash=True)
@@ -275,7 +272,7 @@ class FaultInjector(Environment):
             return _LOST
         return answer
 
-    def _deliver_late(self, call: Call, deliver: Callable[[Call], Awaitable[Answer]]) -> None:
+    def _deliver_late(self, call: Call, deliver: Callable[[Call], Awaitable[Reply]]) -> None:
         async def later() -> None:
             await self._sleep_up_to(_DELAY_S_MAX)
             await deliver(call)
@@ -293,7 +290,7 @@ class FaultInjector(Environment):
         injected = self._faults_active and self._rng.random() < self._probabilities[fault]
         if injected:
             self.injected_faults += 1
-            self.history.record_fault(self._bridge.loop.now_us, call, fault)
+            self.history.record_fault(call, fault)
         return injected
 
     async def _sleep_up_to(self, seconds: float) -> None:

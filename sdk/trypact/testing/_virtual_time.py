@@ -19,8 +19,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
+from trypact._shared.testing.virtual_loop import VirtualLoop
 from trypact.errors import CoordinatorUnavailable, TrypactError
-from trypact.testing._virtual_loop import VirtualLoop
 
 type Work[ResultT] = Callable[[], Coroutine[Any, Any, ResultT]]
 

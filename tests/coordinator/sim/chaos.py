@@ -5,7 +5,6 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
-from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import (
     DecideCommand,
@@ -16,6 +15,7 @@ from trypact_coordinator.core.events import (
     SkipCommand,
 )
 from trypact_coordinator.core.transaction import SETTLED, Decision
+from trypact_coordinator.testing.crashable_coordinator import CoordinatorCrashed
 
 from tests.coordinator.sim.workload import SITES
 

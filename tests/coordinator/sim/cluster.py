@@ -13,7 +13,6 @@ from itertools import count
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.testing._crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, NotReady
 from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.step_result import Call
@@ -28,6 +27,10 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.jobs import Stage
+from trypact_coordinator.testing.crashable_coordinator import (
+    CoordinatorCrashed,
+    CrashableCoordinator,
+)
 
 from tests.coordinator.sim.faults import FaultyJournal, Network
 from tests.coordinator.sim.process import SETTINGS, Process

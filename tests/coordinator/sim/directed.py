@@ -5,7 +5,7 @@ import random
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.testing._crashable_coordinator import report_positions, wait_forever
+from trypact._shared.testing.virtual_loop import wait_forever
 from trypact_coordinator.core.errors import ShuttingDown
 from trypact_coordinator.core.events import Answer, Ok
 from trypact_coordinator.core.step_result import Call
@@ -18,6 +18,7 @@ from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.testing.crashable_coordinator import report_positions
 from trypact_coordinator.transport.loopback import LoopbackTransport
 
 from tests.coordinator.sim.process import POLICY, SETTINGS

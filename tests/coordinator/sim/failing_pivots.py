@@ -12,7 +12,6 @@ import trypact
 from trypact import _call as sdk
 from trypact.fence import _rules as rules
 from trypact.fence._rules import Claim
-from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import (
     Answer,
@@ -33,6 +32,7 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.ports import FenceRequest, Skip
+from trypact_coordinator.testing.crashable_coordinator import CoordinatorCrashed
 
 from tests.coordinator.sim.chaos import BUSY_US, Chaos
 from tests.coordinator.sim.cluster import ClusterSimulation

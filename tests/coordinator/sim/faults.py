@@ -5,7 +5,6 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from trypact.testing._crashable_coordinator import CrashableJournal
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
@@ -18,6 +17,7 @@ from trypact_coordinator.ports import (
     Write,
     WriteStatus,
 )
+from trypact_coordinator.testing.crashable_coordinator import CrashableJournal
 
 from tests.coordinator.sim.oracle import Oracle
 from tests.coordinator.sim.participants import Site

@@ -5,10 +5,10 @@ A run has too few transactions to raise a rate, so the rates also count answers 
 
 import asyncio
 
-from trypact.testing._crashable_coordinator import CrashableCoordinator
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.runtime.dispatch.refusal_rates import RECENT_TRIES
 from trypact_coordinator.server.explain.progress import deferred_branches
+from trypact_coordinator.testing.crashable_coordinator import CrashableCoordinator
 
 from tests.coordinator.sim.chaos import BUSY_US
 from tests.coordinator.sim.cluster import ClusterSimulation

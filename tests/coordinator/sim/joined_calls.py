@@ -11,7 +11,6 @@ from collections.abc import Callable, Coroutine
 from enum import Enum
 from typing import Any
 
-from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,
     AlreadyConfirmed,
@@ -38,6 +37,7 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.runtime.api.initiators import Initiators
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
+from trypact_coordinator.testing.crashable_coordinator import CoordinatorCrashed
 
 from tests.coordinator.sim.chaos import BUSY_US
 from tests.coordinator.sim.cluster import ClusterSimulation

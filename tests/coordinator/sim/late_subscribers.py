@@ -4,10 +4,10 @@ import asyncio
 import random
 from collections.abc import Sequence
 
-from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.transaction import BranchState, Transaction
 from trypact_coordinator.ports import Instance, Write
+from trypact_coordinator.testing.crashable_coordinator import CoordinatorCrashed
 
 from tests.coordinator.sim.chaos import BUSY_US
 from tests.coordinator.sim.cluster import ClusterSimulation

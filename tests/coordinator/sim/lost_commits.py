@@ -4,10 +4,10 @@ The decisions that were lost may have reached callers and participants. The rest
 must not decide otherwise. In the end each transaction is atomic, or stuck for an operator.
 """
 
-from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import TryUnsettled
 from trypact_coordinator.core.transaction import Decision, Doubt, Kind, Operation, Transaction
 from trypact_coordinator.ports import Write
+from trypact_coordinator.testing.crashable_coordinator import CoordinatorCrashed
 
 from tests.coordinator.sim.cluster import ClusterSimulation
 from tests.coordinator.sim.oracle import Key, Oracle

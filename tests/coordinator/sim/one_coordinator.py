@@ -5,7 +5,6 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact_coordinator.core.events import Answer, Ok
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.transaction import (
@@ -16,6 +15,7 @@ from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact_coordinator.transport.loopback import EndpointHandler
 
 from tests.support.virtual_loop import StandaloneLoop

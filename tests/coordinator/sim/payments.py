@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from trypact import _call as sdk
-from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CallerError, CoordinatorError
 from trypact_coordinator.core.events import Answer, ExtendCommand, Pending, WakeCommand
 from trypact_coordinator.core.policy import MILLISECOND, SECOND, WAKE_INTERVAL_US, deadline
@@ -23,6 +22,7 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.ports import Write
+from trypact_coordinator.testing.crashable_coordinator import CoordinatorCrashed
 
 from tests.coordinator.sim.chaos import BUSY_US
 from tests.coordinator.sim.cluster import ClusterSimulation

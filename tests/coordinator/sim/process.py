@@ -3,10 +3,10 @@
 import random
 from collections.abc import Callable, Mapping
 
-from trypact.testing._crashable_coordinator import CrashableCoordinator
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.testing.crashable_coordinator import CrashableCoordinator
 from trypact_coordinator.transport.loopback import EndpointHandler, FenceHandler
 
 from tests.coordinator.sim.faults import FaultyJournal

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact_coordinator.core.errors import Overloaded
 from trypact_coordinator.core.events import Answer, Ok, Pending, Retry
 from trypact_coordinator.core.policy import SECOND, Policy
@@ -26,6 +25,7 @@ from trypact_coordinator.ports import Instance, RateLimit
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
+from trypact_coordinator.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
 
 from tests.support.shared_store import SharedStore
 from tests.support.virtual_loop import StandaloneLoop

@@ -9,7 +9,6 @@ from collections import Counter, defaultdict
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.testing._crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import Answer, Retry
 from trypact_coordinator.core.extensions import is_in_grace
@@ -30,6 +29,10 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.ports import Instance, RateLimit, Write
 from trypact_coordinator.runtime.dispatch.shared_rate import LATE_US
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
+from trypact_coordinator.testing.crashable_coordinator import (
+    CoordinatorCrashed,
+    CrashableCoordinator,
+)
 
 from tests.coordinator.sim.chaos import BUSY_US
 from tests.coordinator.sim.cluster import ClusterSimulation

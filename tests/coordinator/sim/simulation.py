@@ -12,7 +12,6 @@ from typing import Any
 
 import structlog
 from trypact.fence._rules import Status
-from trypact.testing._crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,
     AlreadyConfirmed,
@@ -42,6 +41,10 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.transactions.wait_conditions import DecisionStatus, WaitUntil
+from trypact_coordinator.testing.crashable_coordinator import (
+    CoordinatorCrashed,
+    CrashableCoordinator,
+)
 
 from tests.coordinator.sim.chaos import BUSY_US, Chaos
 from tests.coordinator.sim.faults import Faults, FaultyJournal, Network

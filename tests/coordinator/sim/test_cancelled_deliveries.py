@@ -5,13 +5,13 @@ import random
 from collections import Counter
 
 import pytest
-from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core import step
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import CancelDeliveryRequested
 from trypact_coordinator.core.topics import expansion_of
 from trypact_coordinator.core.transaction import BranchSpec, Operation
 from trypact_coordinator.runtime.api import initiators
+from trypact_coordinator.testing.crashable_coordinator import CoordinatorCrashed
 
 from tests.coordinator.sim.cluster import ClusterSimulation
 from tests.coordinator.sim.oracle import OracleFailed

@@ -5,11 +5,7 @@ import random
 from collections.abc import Sequence
 
 import pytest
-from trypact.testing._crashable_coordinator import (
-    CrashableCoordinator,
-    CrashableJournal,
-    wait_forever,
-)
+from trypact._shared.testing.virtual_loop import wait_forever
 from trypact_coordinator.core.events import Answer, Ok, Unknown
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step_result import Call
@@ -18,6 +14,7 @@ from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import AppendResult, DueTransaction, Instance, Write
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
+from trypact_coordinator.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact_coordinator.transport.loopback import EndpointHandler
 
 from tests.support.marks import soak_except

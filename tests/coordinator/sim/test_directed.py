@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 from msgspec.structs import replace
-from trypact.testing._crashable_coordinator import report_positions
 from trypact_coordinator.core import polls
 from trypact_coordinator.core.events import Ok, Pending, Unknown
 from trypact_coordinator.core.sentences import cancel_reason
@@ -20,6 +19,7 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
+from trypact_coordinator.testing.crashable_coordinator import report_positions
 
 from tests.coordinator.sim.directed import Setup, run_scenario, tcc
 

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from msgspec.structs import replace
-from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact_coordinator.core.events import Answer, DatabaseChosen, Ok, Pending, Refused, Unknown
 from trypact_coordinator.core.policy import SECOND, Policy
 from trypact_coordinator.core.step_result import Call
@@ -29,6 +28,7 @@ from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.explain.explanation import explain
+from trypact_coordinator.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
 
 from tests.support.shared_store import SharedStore
 from tests.support.virtual_loop import StandaloneLoop

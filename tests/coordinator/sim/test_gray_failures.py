@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from trypact._shared.protocol.limits import HANDOVERS_PER_HOUR_MAX
-from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.ports import Credential, Instance
+from trypact_coordinator.testing.crashable_coordinator import CoordinatorCrashed
 
 from tests.coordinator.sim.cluster import CLUSTER_SETTINGS, ClusterProcess, ClusterSimulation, Gate
 from tests.coordinator.sim.workload import SITES

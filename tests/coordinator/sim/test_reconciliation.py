@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable
 import pytest
 from msgspec.structs import replace
 from trypact._shared.protocol.limits import SKIP_WAIT_MS
-from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
-from trypact.testing._environment import SETTINGS
 from trypact.v1 import admin_pb2
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (
@@ -67,6 +65,8 @@ from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.monitoring.metrics import Metrics
+from trypact_coordinator.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
+from trypact_coordinator.testing.simulated_coordinator import SETTINGS
 
 from tests.support.virtual_loop import StandaloneLoop
 

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
-from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact_coordinator.core.errors import Overloaded, ParticipantUnavailable
 from trypact_coordinator.core.events import Answer, Ok, Unknown
 from trypact_coordinator.core.policy import Policy
@@ -17,6 +16,7 @@ from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import HTTP_INSTANCE, Endpoint, Instance
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
+from trypact_coordinator.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact_coordinator.transport.loopback import LoopbackTransport
 
 from tests.coordinator.sim.one_coordinator import ACTIONS, BOOK, NOTE, PAY, hangs

@@ -7,8 +7,8 @@ recorded, because their retries would add the missing records.
 import asyncio
 
 from trypact.fence._rules import Status
-from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.testing.crashable_coordinator import CoordinatorCrashed
 
 from tests.coordinator.sim.lost_commits import LostCommits
 from tests.coordinator.sim.process import Process

@@ -12,7 +12,8 @@ from redis import Redis
 from sqlalchemy.orm import Session, sessionmaker
 from trypact import Call
 from trypact.fence import SqlAlchemyFence, after_transaction
-from trypact.testing._conformance_suite.target import LocalTarget
+from trypact.testing._conformance import RestartableParticipant
+from trypact_coordinator.testing.conformance.target import LocalTarget
 
 from tests.support.language_services import connect, execute
 from tests.support.locks import ACCOUNT, Wallet
@@ -68,7 +69,7 @@ async def wallet_with(pay: Pay, server: str, url: str) -> AsyncIterator[Wallet]:
     fence.create_tables()
     participant = trypact.Participant("wallet", fence=fence)
     participant.saga("debit", handler=Debit)
-    target = LocalTarget(lambda: participant)
+    target = LocalTarget(RestartableParticipant(lambda: participant))
     try:
         with connect(url) as query:
             yield Wallet(target, query)

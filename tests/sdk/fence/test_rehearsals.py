@@ -9,11 +9,13 @@ import pytest
 import trypact
 from django.db import connections
 from trypact._concurrency.clock import now_us
-from trypact._enums import Kind, Operation
+from trypact._enums import Kind
+from trypact._shared.testing.conformance import ActionUnderTest
 from trypact.testing import Environment, assert_atomic, conformance
-from trypact.testing._conformance_suite.case_run import ActionUnderTest, CaseRun
-from trypact.testing._conformance_suite.cases import atomicity
-from trypact.testing._conformance_suite.target import LocalTarget
+from trypact.testing._conformance import RestartableParticipant
+from trypact_coordinator.testing.conformance.case_run import CaseRun
+from trypact_coordinator.testing.conformance.cases import atomicity
+from trypact_coordinator.testing.conformance.target import LocalTarget
 
 from tests.sdk.fence.stock import DATABASES, INDIVIDUALLY, VARIANTS, Shop
 from tests.support.databases import NUMBERS, update
@@ -35,7 +37,7 @@ def run_case(shop: Shop, handler: Any, case: Any = atomicity) -> None:
         return shop.stock
 
     async def run() -> None:
-        target = LocalTarget(lambda: stock)
+        target = LocalTarget(RestartableParticipant(lambda: stock))
         try:
             for kind in (Kind.TCC, Kind.MESSAGE):
                 subject = ActionUnderTest("stock.sell", kind, lambda _: b"{}", probe=probe)
@@ -68,7 +70,7 @@ def test_fence_rolls_back_the_rehearsal_of_each_operation(shop: Shop) -> None:
 @pytest.mark.parametrize("result", [trypact.PENDING, trypact.Refuse("no")], ids=["pending", "no"])
 def test_fence_stores_no_outcome_of_a_rehearsal(shop: Shop, result: object) -> None:
     async def rehearse(case: CaseRun) -> None:
-        first = Operation.TRY if case.subject.kind is Kind.TCC else Operation.DELIVER
+        first = case.first_operation
         await case.rehearse(first, case.branch())
 
     run_case(shop, selling(shop, result), rehearse)

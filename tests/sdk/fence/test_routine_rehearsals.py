@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 from trypact._enums import Kind
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest
-from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.http_target import HttpTarget
-from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
-from trypact.testing._probes import NEVER_CHANGED, OUTSIDE_THE_FENCE
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.probe_findings import NEVER_CHANGED, OUTSIDE_THE_FENCE
+from trypact._shared.testing.report import CaseResult, CaseStatus
 from trypact_coordinator.core import transaction
 from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.cases import CASES
+from trypact_coordinator.testing.conformance.http_target import HttpTarget
 from trypact_coordinator.transport import http_wire
 
 from tests.sdk.fence.stock import server_of

@@ -9,16 +9,17 @@ import json
 import re
 from dataclasses import dataclass
 
-from trypact._enums import Kind, Operation
 from trypact._shared.protocol.signatures import key_of
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest, Branch, CaseRun
-from trypact.testing._conformance_suite.cases import CASES, RETRY_MUST, Case
-from trypact.testing._conformance_suite.http_target import HttpTarget
-from trypact.testing._conformance_suite.report import CaseStatus
-from trypact.testing._conformance_suite.signature_cases import SIGNATURE_CASES
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.report import CaseStatus
 from trypact.v1 import participant_pb2, transaction_pb2
 from trypact_coordinator.core.events import Refused, Unknown
+from trypact_coordinator.core.transaction import Kind, Operation
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.case_run import Branch, CaseRun
+from trypact_coordinator.testing.conformance.cases import CASES, RETRY_MUST, Case
+from trypact_coordinator.testing.conformance.http_target import HttpTarget
+from trypact_coordinator.testing.conformance.signature_cases import SIGNATURE_CASES
 
 from tests.support.language_services import Service, connect, execute
 from tests.support.repository import read
@@ -136,7 +137,7 @@ async def check_conformance(
 
     subject = ActionUnderTest(
         action,
-        Kind.TCC,
+        "tcc",
         lambda _: json.dumps(payload, ensure_ascii=False).encode(),
         refused_payload=lambda _: json.dumps(refused).encode(),
         probe=lambda: asyncio.to_thread(service.get, probe),

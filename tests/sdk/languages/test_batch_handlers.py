@@ -19,11 +19,11 @@ import pytest
 import trypact
 from trypact._enums import Kind
 from trypact._shared.protocol.signatures import key_of
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest
-from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.http_target import HttpTarget
-from trypact.testing._conformance_suite.report import CaseStatus
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.report import CaseStatus
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.cases import CASES
+from trypact_coordinator.testing.conformance.http_target import HttpTarget
 
 from tests.sdk.languages import builds, wallet
 from tests.sdk.languages.recipes import start_recipes

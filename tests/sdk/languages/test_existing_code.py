@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from trypact.testing._probes import NEVER_CHANGED, OUTSIDE_THE_FENCE
+from trypact._shared.testing.probe_findings import NEVER_CHANGED, OUTSIDE_THE_FENCE
 
 from tests.sdk.languages.recipes import start_recipes
 from tests.support import cli

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from trypact._shared.protocol.signatures import key_of
-from trypact.testing._conformance_suite.http_target import HttpTarget
+from trypact_coordinator.testing.conformance.http_target import HttpTarget
 
 from tests.sdk.languages.recipes import start_recipes
 from tests.support.language_services import (

@@ -161,7 +161,7 @@ async def test_participant_answers_inspect_while_a_skip_waits(
 
 async def test_environment_answers_inspect(engine: Engine) -> None:
     async with Environment([bank(SqlAlchemyFence(engine))]) as env:
-        reading = env._call_fence(NAMED)
+        reading = env._coordinator._query_fence(NAMED)
         page = await env._bridge.run_in_virtual_time(reading)
 
     assert isinstance(page, FencePage)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from trypact import Participant, tcc, testing
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.testing._conformance_suite.cases import WAIVERS
+from trypact_coordinator.testing.conformance.cases import WAIVERS
 
 
 class Reserve:

@@ -5,8 +5,9 @@ from contextlib import asynccontextmanager
 
 from trypact import Participant
 from trypact._shared.protocol.signatures import key_of
-from trypact.testing._conformance_suite.http_target import HttpTarget
-from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget, Target
+from trypact.testing._conformance import RestartableParticipant
+from trypact_coordinator.testing.conformance.http_target import HttpTarget
+from trypact_coordinator.testing.conformance.target import LocalTarget, RemoteTarget, Target
 
 from tests.support.http_participant import SECRET, served
 
@@ -20,4 +21,4 @@ async def target_of(shop: Participant, front: str) -> AsyncIterator[Target]:
         async with served(shop) as url:
             yield HttpTarget(url, key_of(SECRET))
     else:
-        yield LocalTarget(lambda: shop)
+        yield LocalTarget(RestartableParticipant(lambda: shop))

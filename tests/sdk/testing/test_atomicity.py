@@ -13,14 +13,14 @@ import trypact
 from aiohttp import test_utils, web
 from sqlalchemy import Connection, text
 from trypact._enums import Kind
+from trypact._shared.testing.conformance import ActionUnderTest
 from trypact.errors import InvalidRequest
 from trypact.fence import Effect, EffectState, ExternalFence, SqlAlchemyFence, sqlite_engine
 from trypact.testing import Environment, NotConformant, assert_atomic, conformance, simulate
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest
-from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.http_target import HttpTarget
-from trypact.testing._conformance_suite.target import RemoteTarget
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.cases import CASES
+from trypact_coordinator.testing.conformance.http_target import HttpTarget
+from trypact_coordinator.testing.conformance.target import RemoteTarget
 
 from tests.sdk.testing.warehouse import Warehouse
 

@@ -12,12 +12,16 @@ import pytest
 import sqlalchemy as sa
 from trypact import Call, Kind, Participant, Refuse, RetryLater, batch_handler
 from trypact._call import IncomingCall
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.report import CaseResult, CaseStatus
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.batches import KEEPS_WRITES, REFUSES_VALID_CALL, WRONG_ORDER
-from trypact.testing._conformance_suite.case_run import ActionUnderTest
-from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.batches import (
+    KEEPS_WRITES,
+    REFUSES_VALID_CALL,
+    WRONG_ORDER,
+)
+from trypact_coordinator.testing.conformance.cases import CASES
 
 from tests.sdk.testing.targets import target_of
 from tests.support.waiting import SECONDS_MAX

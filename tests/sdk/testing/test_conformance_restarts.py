@@ -11,12 +11,12 @@ import pytest
 from aiohttp import test_utils, web
 from trypact._enums import Kind
 from trypact._shared.protocol.signatures import key_of
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest
-from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.http_target import HttpTarget
-from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
-from trypact.testing._conformance_suite.target import RemoteTarget, Restart, Target
+from trypact._shared.testing.conformance import ActionUnderTest, Restart
+from trypact._shared.testing.report import CaseResult, CaseStatus
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.cases import CASES
+from trypact_coordinator.testing.conformance.http_target import HttpTarget
+from trypact_coordinator.testing.conformance.target import RemoteTarget, Target
 from yarl import URL
 
 from tests.sdk.testing.warehouse import Warehouse

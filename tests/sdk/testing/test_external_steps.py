@@ -15,6 +15,7 @@ from sqlalchemy import Connection, NullPool
 from trypact import Call, Pending, Reserved, errors, message, saga, tcc
 from trypact._call import IncomingCall, Ok
 from trypact._enums import Kind, Operation
+from trypact._shared.testing.conformance import ActionUnderTest
 from trypact.fence import (
     AsyncSqlAlchemyFence,
     Effect,
@@ -24,12 +25,13 @@ from trypact.fence import (
     sqlite_engine,
 )
 from trypact.testing import Environment, NotConformant, assert_atomic, conformance
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest, CaseRun, Failed
-from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.external_steps import repeated_poll
-from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget
+from trypact.testing._conformance import RestartableParticipant
 from trypact.testing._probes import read
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.case_run import CaseRun, Failed
+from trypact_coordinator.testing.conformance.cases import CASES
+from trypact_coordinator.testing.conformance.external_steps import repeated_poll
+from trypact_coordinator.testing.conformance.target import LocalTarget, RemoteTarget
 
 from tests.support.calls import answer_async, answer_one
 
@@ -361,7 +363,7 @@ async def test_conformance_passes_a_payment_page(shop: Shop) -> None:
 @pytest.mark.long
 async def test_conformance_fails_a_poll_that_has_an_effect(shop: Shop) -> None:
     shop.bug = "charges at each poll"
-    target = LocalTarget(lambda: shop.participant)
+    target = LocalTarget(RestartableParticipant(lambda: shop.participant))
     subject = ActionUnderTest("shop.pay", Kind.SAGA, lambda _: b"", probe=partial(read, shop.kept))
 
     with pytest.raises(Failed, match="A poll had an effect of its own"):

@@ -15,16 +15,22 @@ from sqlalchemy import Connection, Engine, create_engine, text
 from trypact import counter
 from trypact._enums import Kind
 from trypact._shared.protocol.signatures import key_of
+from trypact._shared.protocol.slow_commits import SLOW_COMMIT_MS_MIN
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.report import CaseResult, CaseStatus, Report
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
-from trypact.fence._fence import SLOW_COMMIT_MS_MIN
 from trypact.testing import NotConformant, conformance
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest
-from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.http_target import HttpTarget
-from trypact.testing._conformance_suite.lost_updates import LOST_UPDATE
-from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, Report
-from trypact.testing._conformance_suite.target import Description, LocalTarget, RemoteTarget, Target
+from trypact.testing._conformance import RestartableParticipant
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.cases import CASES
+from trypact_coordinator.testing.conformance.http_target import HttpTarget
+from trypact_coordinator.testing.conformance.lost_updates import LOST_UPDATE
+from trypact_coordinator.testing.conformance.target import (
+    Description,
+    LocalTarget,
+    RemoteTarget,
+    Target,
+)
 
 from tests.support.http_participant import SECRET, served
 from tests.support.waiting import block_for
@@ -153,7 +159,7 @@ async def delivery_case(
 ) -> CaseResult:
     bank = bank_on(engine)
     bank.message("credit")(handler)
-    target = LocalTarget(lambda: bank)
+    target = LocalTarget(RestartableParticipant(lambda: bank))
     cases = [case for case in CASES if case.name == "lost-update-in-delivery"]
     try:
         report = await run_cases(target, credit_action(engine, Kind.MESSAGE, varied, query), cases)
@@ -326,7 +332,7 @@ async def report_of_seats(engine: Engine, seats: int, *operations: str) -> Repor
 
     bank = bank_on(engine)
     bank.tcc("credit", request=Credit, handler=Book)
-    target = LocalTarget(lambda: bank)
+    target = LocalTarget(RestartableParticipant(lambda: bank))
     cases = [case for case in CASES if case.name.removeprefix("lost-update-in-") in operations]
     try:
         return await run_cases(target, credit_action(engine, Kind.TCC), cases)

@@ -10,20 +10,20 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from trypact import Call, Kind, Participant, Refuse, RetryLater, batch_handler
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.report import CaseStatus
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 from trypact.testing import conformance
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.batches import NO_BATCH_OVER_HTTP
-from trypact.testing._conformance_suite.case_run import ActionUnderTest
-from trypact.testing._conformance_suite.cases import CASES
-from trypact.testing._conformance_suite.overselling import (
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.batches import NO_BATCH_OVER_HTTP
+from trypact_coordinator.testing.conformance.cases import CASES
+from trypact_coordinator.testing.conformance.overselling import (
     NO_LAST_ITEM,
     NOT_EXHAUSTED,
     OVERSOLD,
     OVERSOLD_IN_BATCH,
     STOCK_MAX,
 )
-from trypact.testing._conformance_suite.report import CaseStatus
 
 from tests.sdk.testing.targets import target_of
 from tests.support.waiting import SECONDS_MAX

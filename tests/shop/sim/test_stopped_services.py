@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from redis import Redis
 from trypact import Participant
 from trypact.fence import RedisFence
-from trypact.testing._environment import SETTINGS
 from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.testing.simulated_coordinator import SETTINGS
 from trypact_shop.participants.checkout import actions as checkout
 from trypact_shop.runtime.process.endpoints import ENDPOINTS
 from trypact_shop.v1 import order_pb2
@@ -63,7 +63,7 @@ async def stop(market: Market, service: str) -> None:
         market.processes[service].crash()
     for verb in market.env._participants[service].actions:
         market.env.faults(f"{service}.{verb}").then_fail()
-    registry = market.env._coordinator.coordinator.registry
+    registry = market.env._coordinator._process.coordinator.registry
     await registry.deregister(service, service)
     # The instances of an Environment never lapse by themselves.
     known = registry.participants()[service]

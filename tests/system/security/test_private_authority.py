@@ -15,15 +15,15 @@ from sqlalchemy import event
 from sqlalchemy.ext.asyncio import create_async_engine
 from trypact import outbox
 from trypact._drivers.sqlalchemy.driver_differences import engine_driver
-from trypact._enums import Operation
 from trypact._shared.protocol.certificate import ClientTls
 from trypact.fence import RedisFence
-from trypact.testing._conformance_suite.http_target import HttpTarget
 from trypact.v1.participant_pb2 import BranchCall
 from trypact.v1.transaction_pb2 import BRANCH_KIND_TCC
 from trypact_coordinator.cli.certificates import write_certificates
+from trypact_coordinator.core.transaction import Operation
 from trypact_coordinator.journal.mysql.url import parse_url
 from trypact_coordinator.server.monitoring.webhook import Webhook
+from trypact_coordinator.testing.conformance.http_target import HttpTarget
 from trypact_shop.runtime.persistence.redis_storage import async_client
 from trypact_shop.runtime.web.http_client import http_client
 

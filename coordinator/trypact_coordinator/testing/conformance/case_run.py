@@ -1,14 +1,20 @@
 """The run of one case: calls the participant, checks its answers and records the trace."""
 
 import asyncio
-import itertools
 import statistics
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+import uuid
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, cast
 
-from trypact_coordinator.core import transaction as core
+from trypact._shared.protocol.refusals import decode_reason
+from trypact._shared.protocol.signatures import SECRET_VARIABLE
+from trypact._shared.protocol.slow_commits import bounded_slow_commit_ms
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.probe_findings import OUTSIDE_THE_FENCE
+from trypact.v1 import participant_pb2
+
 from trypact_coordinator.core.events import (
     Answer,
     DatabaseChosen,
@@ -19,31 +25,23 @@ from trypact_coordinator.core.events import (
     SkippedRow,
     Unknown,
 )
-from trypact_coordinator.core.transaction import Failure, FenceStatus
+from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind, Operation
+from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import (
     FencePage,
     FenceQuery,
     Skip,
     SkipAnswer,
 )
-
-from trypact._client.xids import new_xid
-from trypact._concurrency import clock
-from trypact._enums import Kind, Operation
-from trypact._shared.protocol.refusals import decode_reason
-from trypact._shared.protocol.signatures import SECRET_VARIABLE
-from trypact.fence._fence import bounded_slow_commit_ms
-from trypact.testing._conformance_suite.target import (
+from trypact_coordinator.testing.conformance.target import (
     BatchTarget,
     Description,
-    Restart,
     StreamTarget,
     Target,
     Unreachable,
+    wire_number,
 )
-from trypact.testing._history import EQUAL_FAILURES_MAX, describe_answer
-from trypact.testing._probes import OUTSIDE_THE_FENCE
-from trypact.v1 import participant_pb2
+from trypact_coordinator.testing.history import EQUAL_FAILURES_MAX, describe_answer
 
 # Deadline of each Try; long, because expired ones are a case of their own.
 TRY_TIMEOUT_US = 600_000_000
@@ -71,59 +69,6 @@ PIVOT_MUST = (
     "cart or a coupon, create those with the numbers 1 to 200 before each run, and name them with "
     "%n in the payload."
 )
-
-
-@dataclass(frozen=True)
-class ActionUnderTest:
-    """An action of one kind, and the inputs for its cases."""
-
-    action: str
-    kind: Kind
-    # Returns a payload that the action accepts; the argument is different for each branch.
-    payload: Callable[[int], bytes]
-    # Returns a payload that the action refuses; None if there is none.
-    refused_payload: Callable[[int], bytes] | None = None
-    # Returns a payload whose Try returns PENDING; None if there is none.
-    pending_payload: Callable[[int], bytes] | None = None
-    # Completes the pending Try of the branch "b" as refused, given its xid and its database.
-    decline: Callable[[str, str], Awaitable[object]] | None = None
-    # Lets a pending Try succeed, as a buyer does who pays, given its xid.
-    approve: Callable[[str], Awaitable[object]] | None = None
-    # Reads the business state as any comparable value; None if it cannot be read.
-    probe: Callable[[], Awaitable[Any]] | None = None
-    # Kills and restarts the participant; None if that is not possible.
-    restart: Restart | None = None
-    # Whether a payload fits the request type, which is known only in the participant's process.
-    fits_request: Callable[[bytes], bool] = lambda payload: True
-    # Seconds within which a call must succeed or be refused, retries included.
-    request_timeout: float = 10.0
-    # The metadata of each call, and its results of earlier steps.
-    metadata: Mapping[str, str] = field(default_factory=dict)
-    shared_results: Mapping[str, bytes] = field(default_factory=dict)
-    # The names of the checks that may be omitted.
-    waived: Collection[str] = ()
-    numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
-    # Whether the action is a saga step whose Try decides the transaction, and has no Cancel.
-    is_local_pivot: bool = False
-
-    @property
-    def first_operation(self) -> Operation:
-        """The operation that begins a branch."""
-        return Operation.TRY if self.kind in (Kind.TCC, Kind.SAGA) else Operation.DELIVER
-
-    @property
-    def has_cancel(self) -> bool:
-        """Whether a Cancel undoes the first operation."""
-        return self.first_operation is Operation.TRY and not self.is_local_pivot
-
-    def why_ok(self, operation: Operation) -> str:
-        """Return why an operation must succeed, for the message about its refusal."""
-        return {
-            Operation.TRY: PIVOT_MUST if self.is_local_pivot else TRY_MUST,
-            Operation.CONFIRM: CONFIRM_MUST,
-            Operation.CANCEL: CANCEL_MUST,
-            Operation.DELIVER: DELIVER_MUST,
-        }[operation]
 
 
 @dataclass
@@ -165,6 +110,11 @@ class NotChecked(Exception):
         self.waivers = waivers
 
 
+def kind_of(subject: ActionUnderTest) -> Kind:
+    """Return the kind of the tested branches."""
+    return Kind[subject.kind.upper()]
+
+
 def is_unanswered(answer: Answer) -> bool:
     """Whether a call has got no reply, and therefore shows nothing about the participant."""
     failures = (Failure.TIMED_OUT, Failure.UNREACHABLE)
@@ -202,7 +152,7 @@ class Branch(NamedTuple):
 
 
 def _new_xid() -> str:
-    return f"conformance-{new_xid()}"
+    return f"conformance-{uuid.uuid7()}"
 
 
 class Batch(NamedTuple):
@@ -220,6 +170,10 @@ class CaseRun:
         self, target: Target, subject: ActionUnderTest, findings: Findings | None = None
     ) -> None:
         self.subject = subject
+        self.kind = kind_of(subject)
+        # The operation that begins a branch.
+        has_try = self.kind in (Kind.TCC, Kind.SAGA)
+        self.first_operation = Operation.TRY if has_try else Operation.DELIVER
         self.trace: list[TraceLine | str] = []
         self.target = target
         self.findings = findings or Findings()
@@ -263,7 +217,7 @@ class CaseRun:
             answer = await self.target.call(operation, body)
         if isinstance(answer, Ok) and not slow_commit_ms:
             self._durations[operation].append(asyncio.get_running_loop().time() - sent_at)
-        name = ("Rehearsal of " if rehearsal else "") + operation.value.capitalize()
+        name = ("Rehearsal of " if rehearsal else "") + operation.name.capitalize()
         self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
         is_cancellable = operation is Operation.TRY and not body.no_cancel
         if (
@@ -276,9 +230,9 @@ class CaseRun:
 
     def can_send_batch(self, operation: Operation) -> bool:
         """Whether the operation has a batch handler, which `call_together` gives a batch."""
-        target, subject = self.target, self.subject
+        target = self.target
         if isinstance(target, BatchTarget):
-            return target.has_announced_batches(subject.action, subject.kind, operation)
+            return target.has_announced_batches(self.subject.action, self.kind, operation)
         described = self.findings.description.batch_operations
         return isinstance(target, StreamTarget) and operation in described
 
@@ -290,9 +244,9 @@ class CaseRun:
         Like a coordinator, this sends a call again alone if its batch has not answered it. The Try
         of the branch `expired` is past its deadline.
         """
-        deadlines = {expired: clock.now_us() - TRY_TIMEOUT_US}
+        deadlines = {expired: wall_clock_us() - TRY_TIMEOUT_US}
         bodies = [self._body(operation, each, 1, deadlines.get(each)) for each in branches]
-        name = f"Batched {operation.value.capitalize()}"
+        name = f"Batched {operation.name.capitalize()}"
 
         async def complete(branch: Branch, answer: Answer | None) -> Answer:
             if answer is None:
@@ -317,7 +271,7 @@ class CaseRun:
         body = participant_pb2.BranchCall(
             xid=branch.xid,
             branch_id=branch.branch_id,
-            kind=self.subject.kind.wire,
+            kind=wire_number(self.kind),
             action=self.subject.action,
             payload=branch.payload,
             key_prefix=branch.key_prefix,
@@ -327,7 +281,7 @@ class CaseRun:
             database=self.database,
         )
         if operation is Operation.TRY:
-            deadline_us = clock.now_us() + TRY_TIMEOUT_US
+            deadline_us = wall_clock_us() + TRY_TIMEOUT_US
             body.not_after_us = deadline_us if not_after_us is None else not_after_us
             body.no_cancel = self.subject.is_local_pivot
         return body
@@ -388,14 +342,14 @@ class CaseRun:
                 # An unavailable participant, or its database, may be starting.
                 case Unknown(unavailable=False) if repeated:
                     raise Failed(
-                        f"{operation.value.capitalize()} returned the same error "
+                        f"{operation.name.capitalize()} returned the same error "
                         f"{EQUAL_FAILURES_MAX} times in a row."
                     )
                 case _:
                     delay = min(RETRY_DELAY_S * 2**attempt, RETRY_DELAY_S_MAX)
             if loop.time() + delay > ends_at:
                 raise Failed(
-                    f"{operation.value.capitalize()} neither succeeded nor was refused within "
+                    f"{operation.name.capitalize()} neither succeeded nor was refused within "
                     f"{self.subject.request_timeout:g} s."
                     + (_NEEDS_APPROVAL if isinstance(answer, Pending) and answer.result else "")
                 )
@@ -469,11 +423,11 @@ class CaseRun:
             branch.xid,
             branch.branch_id,
             action,
-            core.Kind[self.subject.kind.name],
-            core.Operation[operation.name],
+            self.kind,
+            operation,
             database=self.database,
         )
-        name = f"Skip of {operation.value.capitalize()} of branch {branch.branch_id}"
+        name = f"Skip of {operation.name.capitalize()} of branch {branch.branch_id}"
         match await self.target.call_fence(skip):
             case SkipAnswer(row=SkippedRow() as row):
                 previous = "null" if row.previous_status is None else row.previous_status.name
@@ -492,19 +446,28 @@ class CaseRun:
 
     # ------------------------------------------------------------ checks
 
+    def why_ok(self, operation: Operation) -> str:
+        """Return why an operation must succeed, for the message about its refusal."""
+        return {
+            Operation.TRY: PIVOT_MUST if self.subject.is_local_pivot else TRY_MUST,
+            Operation.CONFIRM: CONFIRM_MUST,
+            Operation.CANCEL: CANCEL_MUST,
+            Operation.DELIVER: DELIVER_MUST,
+        }[operation]
+
     async def expect_ok(
         self, operation: Operation, branch: Branch, reason: str, **options: Any
     ) -> bytes:
         """Require that a call succeeds, and return its result. `reason` is the rule's."""
         answer = await self.call_until_final(operation, branch, **options)
         if not isinstance(answer, Ok):
-            raise Failed(f"{operation.value.capitalize()} was refused. {reason}")
+            raise Failed(f"{operation.name.capitalize()} was refused. {reason}")
         return answer.result
 
     async def begin(self, branch: Branch) -> bytes:
         """Require that the first operation of a branch succeeds, and return its result."""
-        operation = self.subject.first_operation
-        return await self.expect_ok(operation, branch, self.subject.why_ok(operation))
+        operation = self.first_operation
+        return await self.expect_ok(operation, branch, self.why_ok(operation))
 
     async def expect_not_ok(
         self, operation: Operation, branch: Branch, reason: str, **options: Any
@@ -515,13 +478,13 @@ class CaseRun:
             answer = await self.call(operation, branch, attempt=attempt, **options)
             if isinstance(answer, Ok | Pending):
                 name = "PENDING" if isinstance(answer, Pending) else "OK"
-                raise Failed(f"{operation.value.capitalize()} returned {name}. {reason}")
+                raise Failed(f"{operation.name.capitalize()} returned {name}. {reason}")
             if isinstance(answer, Refused):
                 return
             is_answered = is_answered or not is_unanswered(answer)
         if not is_answered:
             raise Failed(
-                f"{operation.value.capitalize()} got no response, so it may have succeeded."
+                f"{operation.name.capitalize()} got no response, so it may have succeeded."
             )
 
     def require_visible(self, *operations: Operation) -> None:
@@ -539,7 +502,7 @@ class CaseRun:
             raise NotChecked(
                 f"{_names(invisible)} did not change the probe; supply a probe that reads these "
                 "writes, and check that they are committed",
-                *(each.value if self.subject.has_cancel else "probe" for each in invisible),
+                *(each.name.lower() if self.subject.has_cancel else "probe" for each in invisible),
             )
 
     async def expect_state(self, before: Any, message: str) -> None:
@@ -574,4 +537,4 @@ class CaseRun:
 
 
 def _names(operations: Sequence[Operation]) -> str:
-    return " and ".join(each.value.capitalize() for each in operations)
+    return " and ".join(each.name.capitalize() for each in operations)

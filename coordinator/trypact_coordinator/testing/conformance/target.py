@@ -1,26 +1,21 @@
 """Calls the participant under test: over gRPC, or in this process."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from functools import partial
-from typing import Any, NamedTuple, NoReturn, Protocol, runtime_checkable
+from collections.abc import Collection, Sequence
+from enum import IntEnum
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import grpc
 import grpc.aio
+from trypact._shared.protocol.channels import connect_timeout
+from trypact._shared.testing.calls import Call
+from trypact._shared.testing.conformance import LocalParticipant
+from trypact.v1 import participant_pb2, participant_pb2_grpc
+
 from trypact_coordinator.core.events import Answer, Unknown
-from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.core.transaction import Decision, Failure, Kind, Operation
 from trypact_coordinator.ports import FenceRequest
 from trypact_coordinator.transport import fence_wire, wire
-
-from trypact._call import IncomingCall
-from trypact._enums import Decision, Kind, Operation
-from trypact._participant.calls.fence_service import describe_action
-from trypact._participant.participant import Participant
-from trypact._shared.protocol.channels import connect_timeout
-from trypact.errors import Refuse, TrypactError
-from trypact.testing._in_process_participant import InProcessParticipant
-from trypact.testing._probes import read
-from trypact.v1 import participant_pb2, participant_pb2_grpc
 
 # Time limit of one call.
 CALL_TIMEOUT_S = 5.0
@@ -35,10 +30,8 @@ _OPTIONS = (
     connect_timeout(round(CALL_TIMEOUT_S * 1000)),
 )
 
-Restart = Callable[[], Awaitable[None]]
 
-
-class Unreachable(TrypactError):
+class Unreachable(Exception):
     """The participant does not accept connections at its address."""
 
 
@@ -60,8 +53,8 @@ class Description(NamedTuple):
 
 def _description_of(response: participant_pb2.DescribeResponse) -> Description:
     return Description(
-        [each for each in Operation if each.number in response.batch_operations],
-        [each for each in Operation if each.number in response.counter_operations],
+        [each for each in Operation if wire_number(each) in response.batch_operations],
+        [each for each in Operation if wire_number(each) in response.counter_operations],
         response.is_on_sqlite,
     )
 
@@ -123,6 +116,11 @@ class BatchTarget(Protocol):
         ...
 
 
+def wire_number(member: IntEnum) -> Any:
+    """Return an enum of the core, typed as Any because each generated enum has its own type."""
+    return member
+
+
 def _decision_of(operation: Operation) -> Decision:
     return Decision.CONFIRM if operation is Operation.DELIVER else Decision.UNDECIDED
 
@@ -139,10 +137,10 @@ class RemoteTarget:
         self._stub: Any = participant_pb2_grpc.ParticipantServiceStub(self._channel)
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
-        name = operation.value.capitalize()
+        name = operation.name.capitalize()
         request = getattr(participant_pb2, f"{name}Request")(call=body)
         if operation is Operation.DELIVER:
-            request.decision = Decision.CONFIRM.wire
+            request.decision = wire_number(Decision.CONFIRM)
         try:
             reply = await getattr(self._stub, name)(request, timeout=CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
@@ -153,9 +151,9 @@ class RemoteTarget:
         self, operation: Operation, bodies: Sequence[participant_pb2.BranchCall]
     ) -> list[Answer]:
         request = participant_pb2.CallStreamRequest()
-        decision = _decision_of(operation).wire
+        decision = wire_number(_decision_of(operation))
         for body in bodies:
-            request.items.add(operation=operation.wire, call=body, decision=decision)
+            request.items.add(operation=wire_number(operation), call=body, decision=decision)
         answers: dict[str, Answer] = {}
         try:
             async for reply in self._stub.CallStream([request], timeout=CALL_TIMEOUT_S):
@@ -174,7 +172,7 @@ class RemoteTarget:
             return wire.from_exception(error)
 
     async def describe(self, action: str, kind: Kind) -> Description:
-        request = participant_pb2.DescribeRequest(action=action, kind=kind.wire)
+        request = participant_pb2.DescribeRequest(action=action, kind=wire_number(kind))
         try:
             response = await self._stub.Describe(request, timeout=CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
@@ -201,24 +199,14 @@ class RemoteTarget:
 
 
 class LocalTarget:
-    """A participant in this process, without a socket.
+    """A participant in this process, without a socket."""
 
-    Args:
-        make: returns the participant; called again for each restart.
-    """
-
-    def __init__(self, make: Callable[[], Participant]) -> None:
-        self._make = make
-        self._start()
-
-    def _start(self) -> None:
-        self.participant = participant = self._make()
-        self._process = InProcessParticipant(
-            participant.runner, participant.handler_context, instances=2
-        )
+    def __init__(self, participant: LocalParticipant) -> None:
+        self._participant = participant
 
     async def call_fence[AnswerT](self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
-        return await self._process.call_fence(request)
+        response = await self._participant.call_fence(fence_wire.message_of(request))
+        return fence_wire.answer_of_message(request, response.SerializeToString())
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
         (answer,) = await self.call_together(operation, [body])
@@ -227,49 +215,20 @@ class LocalTarget:
     async def call_together(
         self, operation: Operation, bodies: Sequence[participant_pb2.BranchCall]
     ) -> list[Answer]:
-        decision = _decision_of(operation)
+        calls = [Call(operation.name.lower(), body, _decision_of(operation)) for body in bodies]
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                return await self._process.call_together(bodies, operation, decision.number)
+                return list(map(wire.decode, await self._participant.call_together(calls)))
         except TimeoutError:
             late = Unknown(f"no response within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
             return [late] * len(bodies)
 
     async def describe(self, action: str, kind: Kind) -> Description:
-        return _description_of(describe_action(self.participant.runner, action, kind))
-
-    def fits_request(self, action: str, kind: Kind, payload: bytes) -> bool:
-        """Whether a payload fits the action's request type, with the places that it declares."""
-        operation = Operation.TRY if kind in (Kind.TCC, Kind.SAGA) else Operation.DELIVER
-        call = IncomingCall("", "", action, kind, operation, payload=payload)
-        try:
-            self.participant.runner.actions.handler_of(call).argument(call)
-        except Refuse:
-            return False
-        return True
-
-    async def decline(self, xid: str, database: str) -> None:
-        """Complete the pending Try of the branch "b" as refused, as a completer does."""
-
-        def refuse(connection: object) -> NoReturn:
-            raise Refuse("declined")
-
-        fence = self.participant.runner.databases.fence(database)
-        complete = partial(fence.run_and_complete, xid, "b", Operation.TRY, refuse)
-        if fence.is_async:
-            from trypact._concurrency.greenlets import greenlet_spawn
-
-            await greenlet_spawn(complete)
-        else:
-            await read(complete)
+        request = participant_pb2.DescribeRequest(action=action, kind=wire_number(kind))
+        return _description_of(await self._participant.call_fence(request))
 
     async def wait_ready(self, seconds: float) -> None:
         """Return at once, because a participant in this process is ready after its restart."""
 
-    async def restart(self) -> None:
-        """Replace the participant by a new one, without the state of its memory."""
-        await self._process.close()
-        self._start()
-
     async def close(self) -> None:
-        await self._process.close()
+        await self._participant.close()

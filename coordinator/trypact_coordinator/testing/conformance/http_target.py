@@ -8,29 +8,28 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import aiohttp
-from trypact_coordinator.core import transaction
+from trypact._shared.protocol.certificate import without_strict_checks
+from trypact._shared.protocol.limits import INSPECT_ANSWER_BYTES_MAX
+from trypact.v1 import participant_pb2
+from yarl import URL
+
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.shared_results import SharedResult
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Failure
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
+from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import FenceRequest
-from trypact_coordinator.transport import fence_wire, http_wire
-from yarl import URL
-
-from trypact._concurrency.clock import now_us
-from trypact._enums import Kind, Operation
-from trypact._shared.protocol.certificate import without_strict_checks
-from trypact._shared.protocol.limits import INSPECT_ANSWER_BYTES_MAX
-from trypact.testing._conformance_suite.target import (
+from trypact_coordinator.testing.conformance.target import (
     CALL_TIMEOUT_S,
     Description,
     Unreachable,
     missing_description,
 )
-from trypact.v1 import participant_pb2
+from trypact_coordinator.transport import fence_wire, http_wire
 
 _PING_INTERVAL_S = 0.05
 _GATEWAY_ERRORS = (502, 503, 504)
+_OPERATIONS = {operation.name.lower(): operation for operation in Operation}
 
 
 class Signing(NamedTuple):
@@ -83,7 +82,7 @@ class HttpTarget:
             fields = b'{"slow_commit":true,"slow_commit_ms":%d,' % body.slow_commit_ms
             data = fields + data.removeprefix(b"{")
         keys, suffix, age_s = self._signing
-        headers = http_wire.headers_of(call, data + suffix, keys, now_us() / 1e6 - age_s)
+        headers = http_wire.headers_of(call, data + suffix, keys, wall_clock_us() / 1e6 - age_s)
         response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             self.last_status = None
@@ -91,11 +90,11 @@ class HttpTarget:
         self.last_status = response.status
         if response.accepts_batches:
             self._batch_handlers.add((body.action, body.kind, operation))
-        return http_wire.reject_false(call, response.answer(now_us() / 1e6))
+        return http_wire.reject_false(call, response.answer(wall_clock_us() / 1e6))
 
     def has_announced_batches(self, action: str, kind: Kind, operation: Operation) -> bool:
         """Whether the response to an earlier call has shown that its handler accepts batches."""
-        return (action, kind.wire, operation) in self._batch_handlers
+        return (action, kind, operation) in self._batch_handlers
 
     async def call_batch(
         self, operation: Operation, bodies: Sequence[participant_pb2.BranchCall]
@@ -103,7 +102,7 @@ class HttpTarget:
         """Send a batch. Never raises: a call without a success or a refusal gets None."""
         calls = [_call_of(operation, body) for body in bodies]
         data = b"".join(http_wire.batch_record_of(call, call.timeout_ms) for call in calls)
-        headers = http_wire.batch_headers_of(data, [self.key], now_us() / 1e6)
+        headers = http_wire.batch_headers_of(data, [self.key], wall_clock_us() / 1e6)
         response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             return [None] * len(calls)
@@ -112,28 +111,31 @@ class HttpTarget:
     async def call_fence[AnswerT](self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
         """Send a request to the fence. Never raises: errors become Unknown."""
         data = fence_wire.body_of(request, round(CALL_TIMEOUT_S * 1000))
-        headers = fence_wire.headers_of(data, [self.key], now_us() / 1e6)
+        headers = fence_wire.headers_of(data, [self.key], wall_clock_us() / 1e6)
         response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             return response
-        return fence_wire.answer_of_response(request, response, now_us() / 1e6)
+        return fence_wire.answer_of_response(request, response, wall_clock_us() / 1e6)
 
     async def describe(self, action: str, kind: Kind) -> Description:
         """Return the participant's description of an action. Never raises."""
-        data = json.dumps({"operation": "describe", "action": action, "kind": kind}).encode()
-        headers = fence_wire.headers_of(data, [self.key], now_us() / 1e6)
+        request = {"operation": "describe", "action": action, "kind": kind.name.lower()}
+        data = json.dumps(request).encode()
+        headers = fence_wire.headers_of(data, [self.key], wall_clock_us() / 1e6)
         response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             return missing_description(response)
         try:
             described = json.loads(response.body)
             return Description(
-                list(map(Operation, described["batch_operations"])),
-                list(map(Operation, described["counter_operations"])),
+                [_OPERATIONS[name] for name in described["batch_operations"]],
+                [_OPERATIONS[name] for name in described["counter_operations"]],
                 described["is_on_sqlite"],
             )
         except ValueError, TypeError, KeyError:
-            return missing_description(fence_wire.error_of_response(response, now_us() / 1e6))
+            return missing_description(
+                fence_wire.error_of_response(response, wall_clock_us() / 1e6)
+            )
 
     async def _post(
         self, data: bytes, headers: dict[str, str], body_bytes_max: int
@@ -186,10 +188,10 @@ def _call_of(operation: Operation, body: participant_pb2.BranchCall) -> Call:
     is_cancellable = operation is Operation.TRY and not body.no_cancel
     return Call(
         body.xid,
-        BranchSpec(body.branch_id, transaction.Kind(body.kind), body.action, body.payload),
-        transaction.Operation[operation.name],
+        BranchSpec(body.branch_id, Kind(body.kind), body.action, body.payload),
+        operation,
         body.attempt,
-        transaction.Decision.UNDECIDED if is_cancellable else transaction.Decision.CONFIRM,
+        Decision.UNDECIDED if is_cancellable else Decision.CONFIRM,
         timeout_ms=round(CALL_TIMEOUT_S * 1000),
         not_after=body.not_after_us,
         metadata=tuple(body.metadata.items()),

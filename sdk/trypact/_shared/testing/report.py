@@ -3,8 +3,6 @@
 from dataclasses import dataclass
 from enum import StrEnum
 
-from trypact._enums import Kind
-
 _ON_SQLITE = "To find lost updates and overselling, use production's kind of database, not SQLite."
 
 
@@ -26,7 +24,8 @@ class CaseResult:
     """The result of one case."""
 
     name: str
-    kind: Kind
+    # The `trypact.Kind` of the tested branches.
+    kind: str
     description: str
     status: CaseStatus
     # Why the case failed or is not applicable, or what to supply so that it is checked.

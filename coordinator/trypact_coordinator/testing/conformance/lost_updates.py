@@ -15,9 +15,8 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
-
-from trypact._enums import Operation
-from trypact.testing._conformance_suite.case_run import (
+from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.testing.conformance.case_run import (
     CANCEL_MUST,
     Branch,
     CaseRun,
@@ -25,14 +24,14 @@ from trypact.testing._conformance_suite.case_run import (
     NotChecked,
     is_unanswered,
 )
-from trypact.testing._conformance_suite.overlap import (
+from trypact_coordinator.testing.conformance.overlap import (
     PAIRS,
     PAIRS_MAX,
     WAIVER,
     Overlap,
     known_obstacle,
 )
-from trypact.testing._conformance_suite.state_numbers import common_steps, rounded_changes
+from trypact_coordinator.testing.conformance.state_numbers import common_steps, rounded_changes
 
 # The calls of a burst and of a pair, and the lone calls that are measured before them.
 CALLS = 6
@@ -139,7 +138,7 @@ async def lost_update_in_delivery(case: CaseRun) -> None:
 
 async def check_only_operation(case: CaseRun) -> None:
     """Look for a lost update in an action without a Cancel: a message or a local pivot."""
-    operation = case.subject.first_operation
+    operation = case.first_operation
     case.require_visible(operation)
     overlap, changes = await _count(case, operation, iter(new_branches(case, _COUNTED_MAX)))
     _judge_counts(case, overlap, changes)
@@ -255,7 +254,7 @@ async def _at_once(case: CaseRun, operation: Operation, branches: Sequence[Branc
 async def succeed_in_turn(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> None:
     """Call an operation for one branch after another, and require success."""
     for branch in branches:
-        await case.expect_ok(operation, branch, case.subject.why_ok(operation))
+        await case.expect_ok(operation, branch, case.why_ok(operation))
 
 
 async def _finish(

@@ -12,9 +12,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
-
-from trypact._enums import Kind, Operation
-from trypact.testing._conformance_suite.case_run import (
+from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.testing.conformance.case_run import (
     TRY_MUST,
     Batch,
     Branch,
@@ -23,7 +22,7 @@ from trypact.testing._conformance_suite.case_run import (
     NotApplicable,
     NotChecked,
 )
-from trypact.testing._conformance_suite.lost_updates import succeed_in_turn
+from trypact_coordinator.testing.conformance.lost_updates import succeed_in_turn
 
 # A batch that shows nothing, for example after a timeout, is sent this many times.
 ATTEMPTS_MAX = 3
@@ -56,20 +55,15 @@ _NO_BATCH = "no batch was observed; supply a payload that the action accepts twi
 _RESULTS = "batch-results"
 
 
-def _first_operation(kind: Kind) -> Operation:
-    """Return the operation whose result or refusal the initiator receives."""
-    return Operation.TRY if kind in (Kind.TCC, Kind.SAGA) else Operation.DELIVER
-
-
 def has_batch_handler(case: CaseRun) -> bool:
     """Whether the Try or the delivery of the action has a batch handler."""
-    operation = _first_operation(case.subject.kind)
+    operation = case.first_operation
     return case.can_send_batch(operation) or operation in case.findings.description.batch_operations
 
 
 def can_send_batch(case: CaseRun) -> bool:
     """Whether the suite can send a batch of the action's Tries or deliveries."""
-    return case.can_send_batch(_first_operation(case.subject.kind))
+    return case.can_send_batch(case.first_operation)
 
 
 class _Sender:
@@ -77,7 +71,7 @@ class _Sender:
 
     def __init__(self, case: CaseRun) -> None:
         self._case = case
-        self.operation = _first_operation(case.subject.kind)
+        self.operation = case.first_operation
 
     async def alone(self, branches: Sequence[Branch]) -> Sequence[Answer]:
         """Send one call after another, and cancel the branches."""
@@ -110,7 +104,7 @@ async def duplicates_in_batch(case: CaseRun) -> None:
     """A duplicate in a batch gets the original response, and has no further effect."""
     effect = "A duplicate in a batch had an effect."
     repeated, other = case.branch("repeated"), case.branch("other")
-    operation = _first_operation(case.subject.kind)
+    operation = case.first_operation
     if operation is Operation.TRY:
         # The other call is new, so that the handler runs. It may fail, as for a single seat.
         async with _undone_afterwards(case, [repeated, other], effect):
@@ -175,7 +169,7 @@ async def refusals_in_batch(case: CaseRun) -> None:
     The case needs no waiver when the calls of such a batch run individually.
     """
     if case.subject.refused_payload is None:
-        if _first_operation(case.subject.kind) is Operation.DELIVER:
+        if case.first_operation is Operation.DELIVER:
             raise NotApplicable("the delivery has no refused payload")
         raise NotChecked("supply a payload that the action refuses", "refused-payload")
     if not can_send_batch(case):
@@ -256,7 +250,7 @@ def _are_expected(answers: Sequence[Answer], accepted_at: Sequence[int]) -> bool
 
 async def results_in_batch(case: CaseRun) -> None:
     """A batch handler returns its results in the order of its calls."""
-    operation = _first_operation(case.subject.kind)
+    operation = case.first_operation
     branch = case.branch()
     answer = await case.call_until_final(operation, branch)
     if operation is Operation.TRY:

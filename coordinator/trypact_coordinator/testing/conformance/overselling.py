@@ -20,10 +20,9 @@ already reports calls that cannot overlap.
 from collections.abc import Awaitable, Callable, Sequence
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Unknown
-
-from trypact._enums import Operation
-from trypact.testing._conformance_suite.batches import ATTEMPTS_MAX, NO_BATCH_OVER_HTTP
-from trypact.testing._conformance_suite.case_run import (
+from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.testing.conformance.batches import ATTEMPTS_MAX, NO_BATCH_OVER_HTTP
+from trypact_coordinator.testing.conformance.case_run import (
     CANCEL_MUST,
     Branch,
     CaseRun,
@@ -31,7 +30,7 @@ from trypact.testing._conformance_suite.case_run import (
     NotApplicable,
     NotChecked,
 )
-from trypact.testing._conformance_suite.overlap import Overlap, known_obstacle
+from trypact_coordinator.testing.conformance.overlap import Overlap, known_obstacle
 
 # The largest stock that the case exhausts, in Tries.
 STOCK_MAX = 200

@@ -17,9 +17,8 @@ from typing import Any
 
 from trypact_coordinator.core.comparison import is_json
 from trypact_coordinator.core.events import Ok, Pending
-
-from trypact._enums import Operation
-from trypact.testing._conformance_suite.case_run import (
+from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.testing.conformance.case_run import (
     CANCEL_MUST,
     Branch,
     CaseRun,
@@ -27,7 +26,7 @@ from trypact.testing._conformance_suite.case_run import (
     NotApplicable,
     NotChecked,
 )
-from trypact.testing._conformance_suite.state_numbers import Position, changes
+from trypact_coordinator.testing.conformance.state_numbers import Position, changes
 
 # The places that are tried if the declared ones are unknown: one more than a column of bitcoin has.
 UNDECLARED_PLACES = 9
@@ -80,7 +79,7 @@ async def decimal_places(case: CaseRun) -> None:
     fields = dict(_amounts(case.branch().payload, case.subject.fits_request))
     if not fields:
         raise NotApplicable(_NO_AMOUNT)
-    case.require_visible(case.subject.first_operation)
+    case.require_visible(case.first_operation)
     checked = [await _check(case, field, places) for field, places in fields.items()]
     if not any(checked):
         raise NotChecked(_NOT_SEEN, "decimal-places")
@@ -143,7 +142,7 @@ def _payload(case: CaseRun, field: _Field, places: int, number: int) -> bytes:
 
 async def _send(case: CaseRun, branch: Branch) -> bool:
     """Return whether the action accepts a branch. It may refuse the amount, or fail."""
-    answer = await case.call(case.subject.first_operation, branch)
+    answer = await case.call(case.first_operation, branch)
     if isinstance(answer, Pending) and not case.subject.has_cancel:
         await case.begin(branch)
         return True

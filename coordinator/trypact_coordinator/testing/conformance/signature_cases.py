@@ -2,14 +2,13 @@
 
 # ruff: noqa: D401 - the docstrings are descriptions for the report
 
-from trypact_coordinator.core.events import Unknown
-from trypact_coordinator.core.transaction import Failure
-
-from trypact._enums import Kind
 from trypact._shared.protocol.signatures import TOLERANCE_S
-from trypact.testing._conformance_suite.case_run import CANCEL_MUST, CaseRun, Failed
-from trypact.testing._conformance_suite.cases import CANCEL, TRY, Case
-from trypact.testing._conformance_suite.http_target import HttpTarget, Signing
+
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.transaction import Failure, Kind
+from trypact_coordinator.testing.conformance.case_run import CANCEL_MUST, CaseRun, Failed
+from trypact_coordinator.testing.conformance.cases import CANCEL, TRY, Case
+from trypact_coordinator.testing.conformance.http_target import HttpTarget, Signing
 
 _OTHER_KEY = b"the key of another participant"
 
@@ -35,7 +34,7 @@ async def replayed_call(case: CaseRun) -> None:
 async def two_signatures(case: CaseRun) -> None:
     """A call with two signatures succeeds if either matches, as during a rotation."""
     target = _target(case)
-    operation = CANCEL if case.subject.has_cancel else case.subject.first_operation
+    operation = CANCEL if case.subject.has_cancel else case.first_operation
     for keys in ([target.key, _OTHER_KEY], [_OTHER_KEY, target.key]):
         branch = case.branch()
         with target.signing_with(Signing(keys)):
@@ -49,7 +48,7 @@ async def _expect_rejected(case: CaseRun, how: str, signing: Signing) -> None:
     branch, before = case.branch(), await case.business_state()
     has_cancel = case.subject.has_cancel
     with _target(case).signing_with(signing):
-        answer = await case.call(CANCEL if has_cancel else case.subject.first_operation, branch)
+        answer = await case.call(CANCEL if has_cancel else case.first_operation, branch)
     # An instance answers with 503 until it has reached a coordinator, and received its keys.
     if not (_is_rejected(answer) or _target(case).last_status == 503):
         raise Failed(

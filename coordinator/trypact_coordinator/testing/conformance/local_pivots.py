@@ -9,17 +9,16 @@ cart. So each branch has a new payload, and the cases cannot return to the initi
 from dataclasses import replace
 
 from trypact_coordinator.core.events import Ok
-
-from trypact._enums import Kind
-from trypact.testing._conformance_suite import amounts, cases, lost_updates
-from trypact.testing._conformance_suite.case_run import (
+from trypact_coordinator.core.transaction import Kind
+from trypact_coordinator.testing.conformance import amounts, cases, lost_updates
+from trypact_coordinator.testing.conformance.case_run import (
     CaseRun,
     Failed,
     IsLocalPivot,
     NotApplicable,
 )
-from trypact.testing._conformance_suite.cases import CANCEL, RETRY_MUST, TRY, Case
-from trypact.testing._conformance_suite.overlap import Overlap
+from trypact_coordinator.testing.conformance.cases import CANCEL, RETRY_MUST, TRY, Case
+from trypact_coordinator.testing.conformance.overlap import Overlap
 
 _SPENT_TWICE = (
     "The action accepts a payload only once in sequence, but two concurrent transactions both "

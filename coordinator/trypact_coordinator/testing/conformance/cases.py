@@ -11,35 +11,34 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
-from trypact_coordinator.core.events import Ok, Pending, Refused, SkippedRow
-from trypact_coordinator.core.transaction import FenceStatus
-
-from trypact._concurrency import clock
-from trypact._enums import Kind, Operation
 from trypact._shared.protocol.refusals import decode_reason
-from trypact.testing._conformance_suite import (
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.probe_findings import NEVER_CHANGED
+
+from trypact_coordinator.core.events import Ok, Pending, Refused, SkippedRow
+from trypact_coordinator.core.transaction import FenceStatus, Kind, Operation
+from trypact_coordinator.journal.wall_clock import wall_clock_us
+from trypact_coordinator.testing.conformance import (
     amounts,
     batches,
     external_steps,
     lost_updates,
     overselling,
 )
-from trypact.testing._conformance_suite.case_run import (
+from trypact_coordinator.testing.conformance.case_run import (
     CANCEL_MUST,
     CONFIRM_MUST,
     DELIVER_MUST,
     NO_PROBE,
     TRY_MUST,
-    ActionUnderTest,
     Branch,
     CaseRun,
     Failed,
     NotApplicable,
     NotChecked,
 )
-from trypact.testing._conformance_suite.external_steps import is_external, is_local
-from trypact.testing._conformance_suite.state_numbers import common_steps, rounded_changes
-from trypact.testing._probes import NEVER_CHANGED
+from trypact_coordinator.testing.conformance.external_steps import is_external, is_local
+from trypact_coordinator.testing.conformance.state_numbers import common_steps, rounded_changes
 
 TRY, CONFIRM, CANCEL, DELIVER = (
     Operation.TRY,
@@ -114,14 +113,14 @@ class Case(NamedTuple):
 async def atomicity(case: CaseRun) -> None:
     """The handlers' effects are committed and rolled back with the fence row."""
     first, second, before = case.branch("first"), case.branch("second"), await case.business_state()
-    steps = [(case.subject.first_operation, first)]
+    steps = [(case.first_operation, first)]
     if case.subject.has_cancel:
         steps += [(CANCEL, first)]
-    if case.subject.kind is Kind.TCC:
+    if case.kind is Kind.TCC:
         steps += [(TRY, second), (CONFIRM, second)]
     state, effective = before, set()
     for operation, branch in steps:
-        await case.expect_ok(operation, branch, case.subject.why_ok(operation), rehearse=True)
+        await case.expect_ok(operation, branch, case.why_ok(operation), rehearse=True)
         previous, state = state, await case.business_state()
         if state != previous:
             effective.add(operation)
@@ -265,7 +264,7 @@ async def cancel_after_confirm(case: CaseRun) -> None:
 async def expired_try(case: CaseRun) -> None:
     """A Try that arrives after its deadline `not_after` has no effect."""
     branch, before = case.branch(), await case.business_state()
-    deadline = clock.now_us() - _EXPIRED_FOR_US
+    deadline = wall_clock_us() - _EXPIRED_FOR_US
     reason = "Its deadline has passed, and its Cancel may already have been handled."
     await case.expect_not_ok(TRY, branch, reason, not_after_us=deadline)
     await case.expect_state(before, "The Try had an effect after its deadline.")
@@ -317,8 +316,8 @@ async def concurrent_deliveries(case: CaseRun) -> None:
 
 async def check_concurrent_duplicates(case: CaseRun, noun: str) -> None:
     """Check the only operation of an action without a Cancel, which messages call `noun`."""
-    operation = case.subject.first_operation
-    reason = case.subject.why_ok(operation)
+    operation = case.first_operation
+    reason = case.why_ok(operation)
     states = [await case.business_state()]
     # Lone calls before and after each round show the size of one effect.
     for is_round in (False, *(True, False) * _ROUNDS_WITHOUT_CANCEL):
@@ -486,7 +485,7 @@ async def inspect_branches(case: CaseRun) -> None:
         rows = [
             (row.xid, row.branch_id, row.action, row.kind.name, row.status) for row in page.rows
         ]
-        columns = (branch.xid, branch.branch_id, case.subject.action, case.subject.kind.name)
+        columns = (branch.xid, branch.branch_id, case.subject.action, case.kind.name)
         if rows != [(*columns, status) for status in statuses]:
             found = ", ".join(
                 f"{row.kind.name} {row.action} {row.status.name}" for row in page.rows
@@ -495,7 +494,7 @@ async def inspect_branches(case: CaseRun) -> None:
             wanted = "".join(f"one row, in {status.name}" for status in statuses) or "no row"
             raise Failed(f"Inspect must return {wanted}: the coordinator repairs what differs.")
         instants = (page.now, *(row.changed_at for row in page.rows))
-        if max(abs(each - clock.now_us()) for each in instants) > _RECENT_US:
+        if max(abs(each - wall_clock_us()) for each in instants) > _RECENT_US:
             raise Failed("now_us and changed_at_us must be the current time, in microseconds.")
         await case.expect_state(before, "Inspect had an effect.")
 
@@ -509,7 +508,7 @@ async def inspect_branches(case: CaseRun) -> None:
             "UNIMPLEMENTED over gRPC, and the error no_handler over HTTP."
         )
     await case.begin(branch)
-    await expect(FenceStatus.DELIVERED if case.subject.kind in _DELIVERIES else FenceStatus.TRIED)
+    await expect(FenceStatus.DELIVERED if case.kind in _DELIVERIES else FenceStatus.TRIED)
     if not case.subject.has_cancel:
         return
     await case.expect_ok(CANCEL, branch, CANCEL_MUST)
@@ -517,7 +516,7 @@ async def inspect_branches(case: CaseRun) -> None:
     branch = case.branch()
     await case.expect_ok(CANCEL, branch, EMPTY_CANCEL_MUST)
     await expect(FenceStatus.CANCELLED)
-    if case.subject.kind is Kind.TCC:
+    if case.kind is Kind.TCC:
         branch = await _tried(case)
         await case.expect_ok(CONFIRM, branch, CONFIRM_MUST)
         await expect(FenceStatus.CONFIRMED)
@@ -525,13 +524,13 @@ async def inspect_branches(case: CaseRun) -> None:
 
 async def inspect_changes(case: CaseRun) -> None:
     """Inspect lists a branch that has changed at the given instant or later."""
-    change = CANCEL if case.subject.has_cancel else case.subject.first_operation
+    change = CANCEL if case.subject.has_cancel else case.first_operation
     # A row that was created before the instant counts too.
     branch = await _tried(case) if change is CANCEL else case.branch()
     try:
         before = await case.inspect(branch)
     finally:
-        await case.expect_ok(change, branch, case.subject.why_ok(change))
+        await case.expect_ok(change, branch, case.why_ok(change))
     rows = (await case.inspect(branch)).rows
     if not rows or rows[0].changed_at < before.now - _CLOCK_DIFFERENCE_US:
         raise Failed("Inspect must return the row, with the time of its last change.")
@@ -550,7 +549,7 @@ async def inspect_changes(case: CaseRun) -> None:
 
 async def skip_branch(case: CaseRun) -> None:
     """A skip reports whether its operation was done, and otherwise blocks it."""
-    if case.subject.kind in _WITH_TRY:
+    if case.kind in _WITH_TRY:
         done, operation, status = await _tried(case), CANCEL, FenceStatus.CANCELLED
         await case.expect_ok(CANCEL, done, CANCEL_MUST)
     else:

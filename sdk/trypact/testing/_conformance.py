@@ -1,41 +1,24 @@
-"""Conformance suite: calls a participant in every order that a coordinator may produce.
+"""Runs the coordinator's conformance suite against a participant in the test's process."""
 
-    report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, probe=count)
-
-The cases cover atomicity, crashes, lost updates, overselling, rounded amounts, batch handlers, and
-duplicate, reordered, concurrent and late calls. The command `trypact conformance ADDRESS ACTION`
-runs them against a participant in any language.
-"""
-
-import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
-from trypact._enums import Kind
+from trypact._call import IncomingCall
+from trypact._coordinator import run_conformance
+from trypact._enums import Kind, Operation
 from trypact._participant.participant import Participant
-from trypact.errors import InvalidRequest
+from trypact._shared.testing.calls import Call
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.report import NotConformant, Report
+from trypact.errors import InvalidRequest, Refuse
 from trypact.payload import encode
-from trypact.testing._conformance_suite.case_run import (
-    ActionUnderTest,
-    CaseRun,
-    Failed,
-    Findings,
-    NotApplicable,
-    NotChecked,
-    NotServed,
-)
-from trypact.testing._conformance_suite.cases import CASES, Case
-from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, NotConformant, Report
-from trypact.testing._conformance_suite.target import Description, LocalTarget, Target
+from trypact.testing._in_process_participant import InProcessParticipant
 from trypact.testing._log_folding import folded_log
 from trypact.testing._probes import read
-
-# If one of these cases fails, the later cases do not run.
-_PREREQUISITES = ("try-and-cancel", "duplicate-delivery", "duplicate-pivot")
-# The delays before the retries of a failed request for the description.
-_DESCRIBE_DELAYS_S = (0.05, 0.25)
+from trypact.v1.transaction_pb2 import Answer
+lazy from trypact._concurrency.greenlets import greenlet_spawn
 
 
 async def conformance(
@@ -89,7 +72,7 @@ async def conformance(
     (True, ())
     """
     create = (lambda: participant) if isinstance(participant, Participant) else participant
-    target = LocalTarget(create)
+    target = RestartableParticipant(create)
     action, kinds = _served(target.participant, action)
     subject = ActionUnderTest(
         action,
@@ -110,18 +93,15 @@ async def conformance(
 
 
 async def _run_all_kinds(
-    target: LocalTarget, subject: ActionUnderTest, kinds: Sequence[Kind]
+    target: RestartableParticipant, subject: ActionUnderTest, kinds: Sequence[Kind]
 ) -> Report:
-    """Run the cases for each kind, and close the target. Raises NotConformant."""
+    """Run the cases for each kind, and close the participant. Raises NotConformant."""
     subjects = [
         replace(subject, kind=kind, fits_request=partial(target.fits_request, subject.action, kind))
         for kind in kinds
     ]
-    try:
-        with folded_log():
-            report = await _run_for_each(target, subjects, CASES)
-    finally:
-        await target.close()
+    with folded_log():
+        report = await run_conformance(target, subjects)
     if not report.passed:
         raise NotConformant(report)
     return report
@@ -138,75 +118,63 @@ def _served(participant: Participant, action: str | None) -> tuple[str, Sequence
     return action, served[action]
 
 
-async def run_cases(
-    target: Target, subject: ActionUnderTest, cases: Sequence[Case] = CASES
-) -> Report:
-    """Run the cases for the kind of the action.
-
-    Raises Unreachable, NotServed if the participant does not have the action, and IsLocalPivot
-    if a local pivot is tested as an ordinary step.
-    """
-    return await _run_for_each(target, [subject], cases)
-
-
-async def _run_for_each(
-    target: Target, subjects: Sequence[ActionUnderTest], cases: Sequence[Case]
-) -> Report:
-    """Run the cases for subjects that differ only in their kind."""
-    await target.wait_ready(subjects[0].request_timeout)
-    findings = {each.kind: Findings(await _describe(target, each)) for each in subjects}
-    steps = [(case, each) for each in subjects for case in cases if each.kind in case.kinds]
-    results: list[CaseResult] = []
-    for case, subject in sorted(steps, key=lambda step: step[0].runs_last):
-        run = CaseRun(target, subject, findings[subject.kind])
-        if case.applies_to(run):
-            results.append(await _run(case, run))
-            if case.name in _PREREQUISITES and results[-1].status is CaseStatus.FAILED:
-                run.findings.failed_prerequisite = case.name
-    return Report(
-        subjects[0].action,
-        tuple(results),
-        frozenset(subjects[0].waived),
-        needs_production_database=any(
-            each.description.is_on_sqlite and not each.description.counter_operations
-            for each in findings.values()
-        ),
-    )
-
-
-async def _describe(target: Target, subject: ActionUnderTest) -> Description:
-    """Request the action's description. A lasting error fails the case `inspect-branches`."""
-    for delay_s in _DESCRIBE_DELAYS_S:
-        description = await target.describe(subject.action, subject.kind)
-        if not description.error:
-            return description
-        await asyncio.sleep(delay_s)
-    return await target.describe(subject.action, subject.kind)
-
-
-async def _run(case: Case, run: CaseRun) -> CaseResult:
-    result = partial(CaseResult, case.name, run.subject.kind, case.description)
-    if failed := run.findings.failed_prerequisite:
-        return result(CaseStatus.NOT_CHECKED, f"fix the failure of {failed} first")
-    try:
-        case.require(run.subject)
-        await case.run(run)
-        if case.observes:
-            run.require_visible(case.observes)
-    except NotApplicable as reason:
-        return result(CaseStatus.NOT_APPLICABLE, str(reason))
-    except NotChecked as missing:
-        return result(CaseStatus.NOT_CHECKED, str(missing), unchecked=missing.waivers)
-    except Failed as failure:
-        # A plain Try or delivery was not served, so no case can run.
-        if isinstance(failure, NotServed) and case.name in _PREREQUISITES and len(run.trace) == 1:
-            raise
-        return result(CaseStatus.FAILED, str(failure), tuple(map(str, run.trace)))
-    return result(CaseStatus.PASSED)
-
-
 def _payloads(payload: Any) -> Callable[[int], bytes]:
     if callable(payload):
         return lambda number: encode(payload(number))
     data = encode(payload)
     return lambda number: data
+
+
+class RestartableParticipant:
+    """The `LocalParticipant` of a conformance run, which has two instances.
+
+    Args:
+        make: returns the participant; called again for each restart.
+    """
+
+    def __init__(self, make: Callable[[], Participant]) -> None:
+        self._make = make
+        self._start()
+
+    def _start(self) -> None:
+        self.participant = participant = self._make()
+        self._process = InProcessParticipant(
+            participant.runner, participant.handler_context, instances=2
+        )
+
+    async def call_together(self, calls: Sequence[Call]) -> list[Answer]:
+        return await self._process.call_together(calls)
+
+    async def call_fence(self, request: Any) -> Any:
+        return await self._process.call_fence(request)
+
+    def fits_request(self, action: str, kind: Kind, payload: bytes) -> bool:
+        """Whether a payload fits the action's request type, with the places that it declares."""
+        operation = Operation.TRY if kind in (Kind.TCC, Kind.SAGA) else Operation.DELIVER
+        call = IncomingCall("", "", action, kind, operation, payload=payload)
+        try:
+            self.participant.runner.actions.handler_of(call).argument(call)
+        except Refuse:
+            return False
+        return True
+
+    async def decline(self, xid: str, database: str) -> None:
+        """Complete the pending Try of the branch "b" as refused, as a completer does."""
+
+        def refuse(connection: object) -> NoReturn:
+            raise Refuse("declined")
+
+        fence = self.participant.runner.databases.fence(database)
+        complete = partial(fence.run_and_complete, xid, "b", Operation.TRY, refuse)
+        if fence.is_async:
+            await greenlet_spawn(complete)
+        else:
+            await read(complete)
+
+    async def restart(self) -> None:
+        """Replace the participant by a new one, without the state of its memory."""
+        await self._process.close()
+        self._start()
+
+    async def close(self) -> None:
+        await self._process.close()

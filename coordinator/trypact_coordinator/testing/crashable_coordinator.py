@@ -6,7 +6,9 @@ still run afterwards have no effect. Durable records remain in the store for the
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, NoReturn
+from typing import Any, override
+
+from trypact._shared.testing.virtual_loop import VirtualLoop, wait_forever
 
 from trypact_coordinator.core.errors import JournalError
 from trypact_coordinator.core.events import Answer
@@ -29,8 +31,6 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.failpoints import Failpoints
 from trypact_coordinator.transport.loopback import EndpointHandler, FenceHandler, LoopbackTransport
 
-from trypact.testing._virtual_loop import VirtualLoop
-
 
 class CoordinatorCrashed(Exception):
     """The coordinator crashed before it answered."""
@@ -45,12 +45,6 @@ def report_positions(coordinator: Coordinator) -> None:
             )
 
 
-async def wait_forever() -> NoReturn:
-    """Never return, like a crashed process."""
-    await asyncio.get_running_loop().create_future()
-    raise RuntimeError("the future was completed")
-
-
 class CrashableJournal(MemoryJournal):
     """A journal in memory whose calls never return after the crash of its coordinator.
 
@@ -61,23 +55,29 @@ class CrashableJournal(MemoryJournal):
         super().__init__(store)
         self.crashed = False
 
+    @override
     async def report_loss(self, found: str) -> None:
         await self.check_alive()
         await super().report_loss(found)
 
+    @override
     async def append(self, batch: Sequence[Write]) -> AppendResult:
         await self.check_alive()
         return await self._unless_crashed(await super().append(batch))
 
+    @override
     async def load(self, xid: str) -> Transaction | None:
         return await self._unless_crashed(await super().load(xid))
 
+    @override
     async def existing_xids(self, xids: Sequence[str]) -> frozenset[str]:
         return await self._unless_crashed(await super().existing_xids(xids))
 
+    @override
     async def in_flight(self, shard: int, after: str, limit: int) -> Sequence[Transaction]:
         return await self._unless_crashed(await super().in_flight(shard, after, limit))
 
+    @override
     async def due(self, now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
         return await self._unless_crashed(await super().due(now, after, limit))
 

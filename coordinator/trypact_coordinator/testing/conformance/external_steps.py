@@ -4,11 +4,11 @@
 
 import asyncio
 
-from trypact_coordinator.core.events import Pending
+from trypact._shared.protocol.slow_commits import SLOW_COMMIT_MS_MAX
 
-from trypact._enums import Operation
-from trypact.fence._fence import SLOW_COMMIT_MS_MAX
-from trypact.testing._conformance_suite.case_run import (
+from trypact_coordinator.core.events import Pending
+from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.testing.conformance.case_run import (
     CANCEL_MUST,
     Branch,
     CaseRun,

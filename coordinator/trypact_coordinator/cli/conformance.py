@@ -9,22 +9,23 @@ from urllib.parse import urlsplit
 
 import click
 import msgspec
-from trypact_coordinator.cli.connection import duration_ms
-from trypact_coordinator.cli.errors import USAGE, CommandError
-from trypact_coordinator.cli.output import Column, Format, output_option, print_rows
-
-from trypact._concurrency import clock
-from trypact._enums import Kind
 from trypact._shared.command_line.tables import print_line
 from trypact._shared.protocol.signatures import SECRET_VARIABLE, key_of
 from trypact._shared.security.urls import has_secret
+from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.report import CaseResult, CaseStatus, Report
 from trypact._shared.text_files import read_variable
-from trypact.testing._conformance_suite import run_cases
-from trypact.testing._conformance_suite.case_run import ActionUnderTest, IsLocalPivot, NotServed
-from trypact.testing._conformance_suite.cases import CASES, WAIVERS
-from trypact.testing._conformance_suite.local_pivots import LOCAL_PIVOT_CASES
-from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, Report
-from trypact.testing._conformance_suite.target import RemoteTarget, Target, Unreachable
+
+from trypact_coordinator.cli.connection import duration_ms
+from trypact_coordinator.cli.errors import USAGE, CommandError
+from trypact_coordinator.cli.output import Column, Format, output_option, print_rows
+from trypact_coordinator.core.transaction import Kind
+from trypact_coordinator.journal.wall_clock import wall_clock_us
+from trypact_coordinator.testing.conformance import run_cases
+from trypact_coordinator.testing.conformance.case_run import IsLocalPivot, NotServed
+from trypact_coordinator.testing.conformance.cases import CASES, WAIVERS
+from trypact_coordinator.testing.conformance.local_pivots import LOCAL_PIVOT_CASES
+from trypact_coordinator.testing.conformance.target import RemoteTarget, Target, Unreachable
 
 # Characters shown of the output of a failed command.
 _OUTPUT_MAX = 300
@@ -43,9 +44,9 @@ def _pair(text: str) -> tuple[str, str]:
 @click.argument("action")
 @click.option(
     "--kind",
-    type=click.Choice([*map(str, Kind), _LOCAL_PIVOT]),
+    type=click.Choice([*(kind.name.lower() for kind in Kind), _LOCAL_PIVOT]),
     metavar="KIND",
-    default=str(Kind.TCC),
+    default="tcc",
     help="Kind of the tested action: tcc, saga, message, notice or local-pivot. [default tcc]",
 )
 @click.option(
@@ -143,7 +144,7 @@ def conformance(
     is_local_pivot = kind == _LOCAL_PIVOT
     subject = ActionUnderTest(
         action,
-        Kind.SAGA if is_local_pivot else Kind(kind),
+        "saga" if is_local_pivot else kind,
         _numbered(payload),
         refused_payload=None if refused_payload is None else _numbered(refused_payload),
         pending_payload=None if pending_payload is None else _numbered(pending_payload),
@@ -157,7 +158,7 @@ def conformance(
         waived=waive,
         # A local pivot consumes rows that the user has numbered in advance. Other actions start at
         # the current time, so that repeated runs use different numbers.
-        numbers=itertools.count(1 if is_local_pivot else clock.now_us() // 1_000_000),
+        numbers=itertools.count(1 if is_local_pivot else wall_clock_us() // 1_000_000),
         is_local_pivot=is_local_pivot,
     )
     report = asyncio.run(_run_cases(address, subject))
@@ -228,8 +229,8 @@ async def _run_cases(address: str, subject: ActionUnderTest) -> Report:
     cases = LOCAL_PIVOT_CASES if subject.is_local_pivot else CASES
     if _is_url(address):
         # Only these cases need aiohttp, which takes long to import.
-        from trypact.testing._conformance_suite.http_target import HttpTarget
-        from trypact.testing._conformance_suite.signature_cases import SIGNATURE_CASES
+        from trypact_coordinator.testing.conformance.http_target import HttpTarget
+        from trypact_coordinator.testing.conformance.signature_cases import SIGNATURE_CASES
 
         target, cases = HttpTarget(address, _signing_key()), (*cases, *SIGNATURE_CASES)
     else:
@@ -242,7 +243,7 @@ async def _run_cases(address: str, subject: ActionUnderTest) -> Report:
     except NotServed as error:
         what = f"{address} does not serve {subject.action} ({subject.kind})"
         fix = "Pass the address of a participant, and an action and a --kind that it serves."
-        if subject.kind is not Kind.SAGA:
+        if subject.kind != "saga":
             fix += f" A local pivot needs --kind {_LOCAL_PIVOT}."
         raise CommandError(what, str(error), fix, USAGE) from error
     except IsLocalPivot as error:
@@ -281,7 +282,7 @@ def _print(report: Report, output: Format) -> None:
 def _view(result: CaseResult) -> dict[str, Any]:
     return {
         "case": result.name,
-        "kind": str(result.kind),
+        "kind": result.kind,
         "description": result.description,
         "status": str(result.status),
         "message": result.message,

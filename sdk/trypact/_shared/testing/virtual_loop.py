@@ -11,7 +11,7 @@ import asyncio
 import heapq
 import random
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
@@ -95,3 +95,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _write_to_self(self) -> None:
         """Do nothing: there is no selector to wake."""
+
+
+async def wait_forever() -> NoReturn:
+    """Never return, like a crashed process."""
+    await asyncio.get_running_loop().create_future()
+    raise RuntimeError("the future was completed")

@@ -5,8 +5,12 @@ the coordinator.
 """
 
 from collections import Counter
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import NamedTuple
+
+from trypact._shared.testing.calls import BranchKey, Call
+from trypact._shared.testing.virtual_loop import VirtualLoop
+from trypact.v1 import transaction_pb2
 
 from trypact_coordinator.core.events import (
     Answer,
@@ -18,14 +22,13 @@ from trypact_coordinator.core.events import (
     Unknown,
 )
 from trypact_coordinator.core.sentences import stuck_reason
-from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Operation, Transaction
-
-BranchKey = tuple[str, str]
+from trypact_coordinator.testing.atomicity import Answers, violations
+from trypact_coordinator.transport import wire
 
 # A call that fails this often in a row with the same refusal or error is not expected to succeed.
 EQUAL_FAILURES_MAX = 5
-# Repetitions of a line that a timeline or the log shows before it omits further ones.
+# Repetitions of a line that a timeline shows before it omits further ones.
 REPEATS_SHOWN = 3
 
 
@@ -41,45 +44,64 @@ class Line(NamedTuple):
 
 
 class History:
-    """The trace of an environment, and the answers of its participants, in order."""
+    """The trace of an environment, and the answers of its participants, in order.
 
-    def __init__(self) -> None:
+    Args:
+        loop: has the virtual time of each line.
+        transactions: returns all transactions, sorted by xid.
+    """
+
+    def __init__(
+        self, loop: VirtualLoop, transactions: Callable[[], Sequence[Transaction]]
+    ) -> None:
+        self._loop = loop
+        self._transactions = transactions
         self._lines: list[Line] = []
-        self._answers: dict[BranchKey, list[tuple[Operation, Answer]]] = {}
+        self._answers: dict[BranchKey, Answers] = {}
         # How often in a row each branch has returned its last refusal or error.
         self.equal_failures: Counter[BranchKey] = Counter()
 
-    def note(self, at_us: int, text: str, xid: str = "") -> None:
+    def note(self, text: str, xid: str = "") -> None:
         """Add a line to the trace."""
-        self._lines.append(Line(at_us, xid, text, text))
+        self._lines.append(Line(self._loop.now_us, xid, text, text))
 
-    def record_fault(self, at_us: int, call: Call, fault: str) -> None:
+    def record_fault(self, call: Call, fault: str) -> None:
         """Add an injected fault to the trace."""
         # The next call may succeed, because its failure is not the participant's.
-        del self.equal_failures[call.xid, call.branch_id]
-        self._note_call(at_us, call, f": injected fault: {fault}")
+        del self.equal_failures[call.branch]
+        self._note_call(call, f": injected fault: {fault}")
 
-    def record_answer(self, at_us: int, call: Call, answer: Answer) -> None:
+    def record_answer(self, call: Call, message: transaction_pb2.Answer) -> None:
         """Record the answer of a participant."""
-        key = (call.xid, call.branch_id)
-        answers = self._answers.setdefault(key, [])
-        if answers[-1:] != [(call.operation, answer)]:
-            del self.equal_failures[key]
+        operation, answer = Operation[call.operation.upper()], wire.decode(message)
+        answers = self._answers.setdefault(call.branch, [])
+        if answers[-1:] != [(operation, answer)]:
+            del self.equal_failures[call.branch]
         if isinstance(answer, Refused | Unknown):
-            self.equal_failures[key] += 1
-        answers.append((call.operation, answer))
-        self._note_call(at_us, call, f" returned {describe_answer(answer)}")
+            self.equal_failures[call.branch] += 1
+        answers.append((operation, answer))
+        self._note_call(call, f" returned {describe_answer(answer)}")
 
-    def _note_call(self, at_us: int, call: Call, outcome: str) -> None:
-        event = (call.branch_id, call.operation, outcome)
-        self._lines.append(Line(at_us, call.xid, describe_call(call) + outcome, event))
+    def _note_call(self, call: Call, outcome: str) -> None:
+        xid, branch_id = call.branch
+        event = (branch_id, call.operation, outcome)
+        self._lines.append(Line(self._loop.now_us, xid, f"{call}{outcome}", event))
 
-    def answers(self, xid: str, branch_id: str) -> list[tuple[Operation, Answer]]:
-        """Return the operations and answers of a branch, in order."""
-        return self._answers.get((xid, branch_id), [])
+    def violations(self) -> Iterator[tuple[str, str]]:
+        """Yield the xid and the text of each violation of atomicity, once all have closed."""
+        for tx in self._transactions():
+            yield from ((tx.xid, text) for text in violations(tx, self._answers))
 
-    def timeline(self, transaction: Transaction) -> str:
-        """Format the trace of one transaction, with the events that concern all of them."""
+    def stuck_reason(self, xid: str) -> str:
+        """Return why a transaction is stuck."""
+        return stuck_reason(next(tx for tx in self._transactions() if tx.xid == xid))
+
+    def timeline(self, xid: str | None = None) -> str:
+        """Format the trace of one transaction or of each, with the events that concern all."""
+        selected = (tx for tx in self._transactions() if xid in (None, tx.xid))
+        return "\n\n".join(map(self._timeline_of, selected))
+
+    def _timeline_of(self, transaction: Transaction) -> str:
         xid = transaction.xid
         numbers = [number for number, line in enumerate(self._lines) if line.xid == xid]
         lines = self._lines[numbers[0] : numbers[-1] + 1] if numbers else []
@@ -107,12 +129,6 @@ def _folded(lines: Sequence[Line]) -> Iterator[str]:
 
 def _format(line: Line) -> str:
     return f"{line.at_us / 1e6:12.3f} s  {line.text}"
-
-
-def describe_call(call: Call) -> str:
-    """Return for example "Try #1 of reserve (inventory.reserve)"."""
-    name = call.operation.name.capitalize()
-    return f"{name} #{call.attempt} of {call.branch_id} ({call.branch.action})"
 
 
 def describe_answer(answer: Answer) -> str:

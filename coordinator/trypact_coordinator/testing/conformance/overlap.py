@@ -17,11 +17,11 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
+from trypact._shared.protocol.slow_commits import SLOW_COMMIT_MS_MAX, bounded_slow_commit_ms
 
-from trypact._enums import Operation
-from trypact.fence._fence import SLOW_COMMIT_MS_MAX, bounded_slow_commit_ms
-from trypact.testing._conformance_suite.case_run import (
+from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
+from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.testing.conformance.case_run import (
     CALLS_PER_SLOW_COMMIT,
     Branch,
     CaseRun,
