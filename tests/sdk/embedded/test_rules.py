@@ -10,9 +10,10 @@ import resource
 import shutil
 import signal
 import socket
+import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
 
@@ -36,6 +37,7 @@ from trypact_coordinator.embedded import coordinator as embedded
 from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal.sqlite import journal as sqlite_journal
 from trypact_coordinator.runtime.jobs import Jobs
+from trypact_coordinator.runtime.reconciliation.fence_check import FenceCheck
 from trypact_coordinator.server import shared_address
 from trypact_coordinator.server.admin import other_machines
 from trypact_coordinator.server.listen_address import is_shared
@@ -503,6 +505,32 @@ async def test_administrators_socket_passes_to_the_next_worker(cluster: Site) ->
             await until(can_list_tokens, period_s=0.1)
 
 
+async def has_lost_history(site: Site) -> bool:
+    return "The journal has lost history" in await findings(site)
+
+
+def has_read_all_fences(site: Site) -> bool:
+    with closing(sqlite3.connect(site.journal.removeprefix("sqlite:///"))) as db:
+        (stored,) = db.execute("SELECT content FROM objects WHERE kind = 'unread'").fetchone()
+    return b"since" not in stored
+
+
+async def serve_one_order(site: Site, verb: str, xid: str, *, reads_fences: bool = True) -> None:
+    """Run a worker that stops after the check of the fences at its start, or before that check."""
+
+    async def read_nothing(check: FenceCheck) -> None:
+        pass
+
+    with pytest.MonkeyPatch.context() as patch:
+        if not reads_fences:
+            patch.setattr(FenceCheck, "advance", read_nothing)
+        async with site.worker() as pact:
+            await view(pact, verb, xid)
+            await until(lambda: not site.books.differences())
+            if reads_fences:
+                await until(partial(has_read_all_fences, site), period_s=0.05)
+
+
 @pytest.mark.usefixtures("quick_terms")
 @pytest.mark.parametrize(
     ("verb", "clears_id", "has_alarm"),
@@ -511,46 +539,44 @@ async def test_administrators_socket_passes_to_the_next_worker(cluster: Site) ->
 async def test_new_journal_raises_the_alarm_only_beside_open_branches_of_the_same_fence(
     site: Site, tmp_path: Path, verb: str, clears_id: bool, has_alarm: bool
 ) -> None:
-    async with site.worker() as pact:
-        await view(pact, verb, "1")
-        await until(lambda: not site.books.differences())
+    await serve_one_order(site, verb, "1")
     if clears_id:
         with site.books.engine.begin() as db:
             db.execute(text("UPDATE trypact_fence SET reason = '' WHERE xid = ''"))
     site.journal = f"sqlite:///{tmp_path}/new.db"
-    journal = shop.engine_of(site.journal)
-
-    def has_read_all_fences() -> bool:
-        with journal.connect() as db:
-            stored = db.scalar(text("SELECT content FROM objects WHERE kind = 'unread'"))
-        return b"since" not in stored
 
     async with site.worker():
-        await until(has_read_all_fences, period_s=0.05)
+        await until(partial(has_read_all_fences, site), period_s=0.05)
         await until(lambda: site.own_address)
-        assert ("The journal has lost history" in await findings(site)) == has_alarm
-    journal.dispose()
+        assert await has_lost_history(site) == has_alarm
 
 
 @pytest.mark.usefixtures("quick_terms")
-async def test_restored_journal_raises_the_alarm(site: Site, tmp_path: Path) -> None:
-    async def buy(xid: str) -> None:
-        async with site.worker() as pact:
-            await view(pact, "buy", xid)
-            await until(lambda: not site.books.differences())
-
-    async def has_alarm() -> bool:
-        return "The journal has lost history" in await findings(site)
-
-    await buy("1")
+@pytest.mark.parametrize("reads_fences", [True, False])
+async def test_restored_journal_raises_the_alarm(
+    site: Site, tmp_path: Path, reads_fences: bool
+) -> None:
+    await serve_one_order(site, "buy", "1", reads_fences=reads_fences)
     # With the lock file, so that only the fences show the loss.
     backup = [shutil.copy(tmp_path / f"site/journal.db{end}", tmp_path) for end in ("", ".lock")]
-    await buy("2")
+    await serve_one_order(site, "buy", "2")
     for file in backup:
         shutil.copy(file, tmp_path / "site")
 
     async with site.worker():
-        await until(has_alarm, period_s=0.1)
+        await until(partial(has_lost_history, site), period_s=0.1)
+
+
+@pytest.mark.usefixtures("quick_terms")
+async def test_new_journal_raises_the_alarm_even_if_its_first_worker_has_not_read_the_fences(
+    site: Site, tmp_path: Path
+) -> None:
+    await serve_one_order(site, "open", "1")
+    site.journal = f"sqlite:///{tmp_path}/new.db"
+    await serve_one_order(site, "buy", "2", reads_fences=False)
+
+    async with site.worker():
+        await until(partial(has_lost_history, site), period_s=0.1)
 
 
 async def test_coordinator_of_another_machine_becomes_a_finding_when_it_stays(

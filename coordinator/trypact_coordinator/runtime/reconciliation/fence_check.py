@@ -141,7 +141,7 @@ class FenceCheck:
                 return replace(stored, lost_epoch=term.lost_epoch, lost_at=lost_at, fences={})
             names = participants if newest else self._own_participants
             since = max(newest[0].created_at if newest else 0, stored.lost_at)
-            unread = UnreadFence(term.epoch, since)
+            unread = UnreadFence(term.epoch, since or NEVER, includes_open=not since)
             return replace(stored, fences=_with_unread(stored.fences, names, unread))
 
         await self._change(begin)
@@ -166,7 +166,7 @@ class FenceCheck:
         if self._is_oldest or self._has_timed_out:
             for name, unread in self._unread.items():
                 if name not in self._reads:
-                    self._reads[name] = asyncio.create_task(self._read(name, unread.since))
+                    self._reads[name] = asyncio.create_task(self._read(name, unread))
                     self._reads[name].add_done_callback(lambda _: self.wake.set())
 
     async def close(self) -> None:
@@ -212,7 +212,7 @@ class FenceCheck:
 
     # ------------------------------------------------------------ reading a fence
 
-    async def _read(self, name: str, since: int) -> Sequence[str]:
+    async def _read(self, name: str, unread: UnreadFence) -> Sequence[str]:
         """Read a fence until that succeeds; return the names of its databases if it has several."""
         participant, _, database = name.partition("/")
         delay_s_max = self._settings.heartbeat_timeout_ms / 1000 / _ATTEMPTS_IN_TIMEOUT
@@ -220,7 +220,7 @@ class FenceCheck:
         while self._fences.is_registered(participant) or participant in self._own_participants:
             try:
                 async with self._turns[participant]:
-                    answer = await self._compare(participant, database, since)
+                    answer = await self._compare(participant, database, unread)
             except JournalError as error:
                 answer = Unknown(str(error))
             finally:
@@ -246,7 +246,7 @@ class FenceCheck:
         return ()
 
     async def _compare(
-        self, participant: str, database: str, since: int
+        self, participant: str, database: str, unread: UnreadFence
     ) -> Sequence[str] | Unknown:
         """Compare the changed rows with the journal, or return the participant's databases."""
         page = await self._fences.request(probe(participant, database))
@@ -257,14 +257,16 @@ class FenceCheck:
         now, name, settings = self._clock.now(), fence_of(participant, database), self._settings
         # The journal has deleted the outcomes of older rows.
         kept_since = now - (settings.retention_ms + settings.outcome_retention_ms) * MILLISECOND
-        # The cutoff also excludes the rows from before an operator has accepted a new fence.
-        # Without an earlier transaction only open branches count, which cleanup does not delete.
-        cutoff = page.cleaned_until if since else 0
-        changed_since = max(max(since, kept_since) + page.now - now, cutoff, page.replaced_at)
+        # These limits are on the fence's clock. Rows from before an operator has accepted a new
+        # fence never count. Cleanup deletes no open branch, so its cutoff does not apply to them.
+        open_since = max(kept_since + page.now - now, page.replaced_at)
+        all_since = max(open_since, unread.since + page.now - now, page.cleaned_until)
+        changed_since = open_since if unread.includes_open else all_since
         query = FenceQuery(participant, changed_since=changed_since, database=database)
         self._being_read.add(name)
         while not isinstance(page := await self._fences.request(query), Unknown):
-            if found := await self._find_loss(page.rows if since else _own_open_rows(page)):
+            rows = _open_or_recent_rows(page, all_since) if unread.includes_open else page.rows
+            if found := await self._find_loss(rows):
                 self._on_loss(f"the journal has lost history: {name} has {found}")
                 # The fence stays unread, because the journal has not recorded the loss yet.
                 return Unknown(found)
@@ -300,18 +302,29 @@ class FenceCheck:
         return ""
 
 
-def _own_open_rows(page: FencePage) -> list[FenceRow]:
-    """Return the rows that wait for a coordinator, except those of a copied database."""
+def _open_or_recent_rows(page: FencePage, since: int) -> list[FenceRow]:
+    """Return the rows that have changed since a time, and the older ones of open branches.
+
+    A branch from before the fence has received its id belongs to the original of a copied database.
+    """
     return [
         row
         for row in page.rows
-        if row.changed_at >= page.identified_at
-        and (row.status in _PENDING or (row.status is FenceStatus.TRIED and row.kind is Kind.TCC))
+        if row.changed_at >= since or (row.changed_at >= page.identified_at and _is_open(row))
     ]
+
+
+def _is_open(row: FenceRow) -> bool:
+    return row.status in _PENDING or (row.status is FenceStatus.TRIED and row.kind is Kind.TCC)
 
 
 def _with_unread(
     fences: dict[str, UnreadFence], names: Collection[str], new: UnreadFence
 ) -> dict[str, UnreadFence]:
-    """Add unread fences. Of two starts, the earlier one counts, because it covers more rows."""
-    return fences | {name: min(fences.get(name, new), new) for name in sorted(names)}
+    """Add unread fences. One that is still unread keeps the rows of its earlier start too."""
+    return fences | {name: _union(fences.get(name, new), new) for name in sorted(names)}
+
+
+def _union(one: UnreadFence, other: UnreadFence) -> UnreadFence:
+    includes_open = one.includes_open or other.includes_open
+    return UnreadFence(min(one.epoch, other.epoch), min(one.since, other.since), includes_open)
