@@ -70,8 +70,11 @@ func (p *Participant[Tx]) choose(ctx context.Context, call incomingCall) (string
 		return jsonOf(map[string]any{"database": name})
 	}
 	refusal := &Refusal{Reason: fmt.Sprintf("UNKNOWN_DATABASE: no database is named %.80q", name)}
-	if err != nil && !errors.As(p.orRefusal(err), &refusal) {
-		return "", err
+	if err != nil {
+		var isRefusal bool
+		if refusal, isRefusal = errors.AsType[*Refusal](p.orRefusal(err)); !isRefusal {
+			return "", err
+		}
 	}
 	if call.Operation == OperationCancel && !call.isTried {
 		return `{"ok": null}`, nil // a Try runs only after the coordinator has stored a name

@@ -30,7 +30,7 @@
 // # Errors
 //
 // If Execute or Run returns no error, the transaction is confirmed. Otherwise [HTTPStatus] returns
-// the response for your customer, and [errors.As] tells three cases apart:
+// the response for your customer, and [errors.AsType] tells three cases apart:
 //
 //   - [TransactionCancelledError]: the decision is Cancel, for example because a Try was refused.
 //   - [OutcomeUnknownError]: the transaction may be confirmed. Retry with the same xid, and do not

@@ -1,6 +1,9 @@
 package trypact
 
-import "fmt"
+import (
+	"errors"
+	"fmt"
+)
 
 // TransactionCancelledError means that the decision is Cancel, so none of the transaction's changes
 // will remain. Its Cancels may still be running. The xid stays cancelled; see [Client.Attempt].
@@ -23,7 +26,7 @@ func (e *TransactionCancelledError) Error() string { return describe(e.Code, e.D
 // but stuck, the client returns this error without waiting for the context's deadline.
 type OutcomeUnknownError struct {
 	Xid string
-	// Reason describes the last attempt. It is not a wrapped error, because [errors.As] would
+	// Reason describes the last attempt. It is not a wrapped error, because [errors.AsType] would
 	// then mistake a rejected retry for a request without an effect.
 	Reason string
 }
@@ -78,4 +81,10 @@ func refusalCode(err error) string {
 		return refused.Code
 	}
 	return ""
+}
+
+// hasType reports whether err is or wraps an error of the type E.
+func hasType[E error](err error) bool {
+	_, ok := errors.AsType[E](err)
+	return ok
 }

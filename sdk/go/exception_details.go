@@ -40,8 +40,10 @@ func recoverInto(err *error) {
 
 // detailsOf has a place only for a panic, because a returned error has no stack.
 func detailsOf(err error) *exceptionDetails {
-	cause := panicked{message: fmt.Sprint(err)}
-	errors.As(err, &cause)
+	cause, isPanic := errors.AsType[panicked](err)
+	if !isPanic {
+		cause.message = fmt.Sprint(err)
+	}
 	host, _ := os.Hostname()
 	return &exceptionDetails{
 		File:     cause.place.File,

@@ -44,7 +44,7 @@ func TestRejectionsOfVitessNameIt(t *testing.T) {
 		"vttablet: rpc error: code = Unknown desc = PROCEDURE vt_bank.trypact_require does not exist (errno 1305)",
 	} {
 		err := unusableRoutines(errors.New(message))
-		if failureCode(err) != "outdated_routines" || !errors.As(err, new(vitessError)) {
+		if failureCode(err) != "outdated_routines" || !hasType[vitessError](err) {
 			t.Errorf("%q becomes %v", message, err)
 		}
 	}

@@ -67,8 +67,8 @@ func (r *handlerRuns) start(ctx context.Context, conn Conn) (err error) {
 // check returns the error of a handler that has just ended, or the reason to run it again.
 func (r *handlerRuns) check(ctx context.Context, conn Conn, err error) error {
 	elapsed := time.Since(r.started)
-	isRefusal := errors.As(err, new(*Refusal))
-	if errors.As(err, new(RetryLater)) || (isLockTimeout(err) && !isRefusal) {
+	isRefusal := hasType[*Refusal](err)
+	if hasType[RetryLater](err) || (isLockTimeout(err) && !isRefusal) {
 		return err
 	}
 	if conn.mayHaveTimedOut(ctx, elapsed) {

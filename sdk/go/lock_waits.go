@@ -102,7 +102,7 @@ func (l *lockWaits) limit(call Envelope, run func(lockWait) error) error {
 	if err == nil && matches {
 		l.forgetPattern(call)
 	}
-	if !isLockTimeout(err) || errors.As(err, new(*Refusal)) || errors.As(err, new(RetryLater)) {
+	if !isLockTimeout(err) || hasType[*Refusal](err) || hasType[RetryLater](err) {
 		return err
 	}
 	l.recordTimeout(call, leavesOf(call.Payload), wait)

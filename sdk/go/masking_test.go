@@ -22,7 +22,7 @@ func TestMaskedErrorHasNoSecretOfItsBatchAndKeepsItsType(t *testing.T) {
 	if logged.Error() != want || errors.Unwrap(logged) != nil {
 		t.Errorf("got %q, which wraps %v", logged, errors.Unwrap(logged))
 	}
-	if !errors.Is(logged, fs.ErrNotExist) || !errors.As(logged, new(*fs.PathError)) {
+	if !errors.Is(logged, fs.ErrNotExist) || !hasType[*fs.PathError](logged) {
 		t.Error("the error has lost its type")
 	}
 	if harmless := errors.New("sold out"); secretsOf(batch).masked(harmless) != harmless {

@@ -3,7 +3,6 @@ package trypact
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"net/http"
 	"sync/atomic"
 )
@@ -55,7 +54,7 @@ func (t *ActiveTransaction) put(ctx context.Context, path string, body any, fiel
 		}
 		t.opening.setBegun(begun.Secret)
 	}
-	if !errors.As(err, new(*OutcomeUnknownError)) {
+	if !hasType[*OutcomeUnknownError](err) {
 		t.opening.ambiguous.Add(-1)
 	}
 	return response, err

@@ -328,15 +328,15 @@ func relay(ctx context.Context, _ *sql.Tx, incoming trypact.Call[string]) (any, 
 	return nil, nil
 }
 
-// typesOf returns Python's name for each type of error that errors.As finds.
+// typesOf returns Python's name for each type of error that errors.AsType finds.
 func typesOf(err error) (names string) {
-	if errors.As(err, new(*trypact.TransactionCancelledError)) {
+	if _, ok := errors.AsType[*trypact.TransactionCancelledError](err); ok {
 		names += "TransactionCancelled: "
 	}
-	if errors.As(err, new(*trypact.OutcomeUnknownError)) {
+	if _, ok := errors.AsType[*trypact.OutcomeUnknownError](err); ok {
 		names += "OutcomeUnknown: "
 	}
-	if errors.As(err, new(*trypact.RequestRefusedError)) {
+	if _, ok := errors.AsType[*trypact.RequestRefusedError](err); ok {
 		names += "RequestRefused: "
 	}
 	return names
