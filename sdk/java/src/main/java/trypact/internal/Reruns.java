@@ -10,7 +10,9 @@ public final class Reruns {
   /** The number of runs after which a call is postponed. */
   public static final int RUNS_MAX = 5;
 
-  private static final ThreadLocal<StaleRun> EARLIER = new ThreadLocal<>();
+  // Its value is null in the first run, because a callback of a handler may run a transaction of
+  // its own, which must not see the exception of the handler's transaction.
+  private static final ScopedValue<StaleRun> EARLIER = ScopedValue.newInstance();
 
   /** Rolls back a run that may have overwritten the change of another transaction. */
   public abstract static class StaleRun extends RuntimeException {
@@ -26,30 +28,25 @@ public final class Reruns {
 
   /** Repeats a local transaction while it throws StaleRun, up to RUNS_MAX times in all. */
   public static <T> T untilFresh(Callable<T> transaction) throws Exception {
-    StaleRun outer = EARLIER.get(); // A callback of a handler may run a transaction of its own.
-    try {
-      EARLIER.set(null);
-      for (int runs = 1; runs < RUNS_MAX; runs++) {
-        try {
-          return transaction.call();
-        } catch (StaleRun stale) {
-          EARLIER.set(stale);
-        }
+    StaleRun earlier = null;
+    for (int runs = 1; runs < RUNS_MAX; runs++) {
+      try {
+        return ScopedValue.where(EARLIER, earlier).call(transaction::call);
+      } catch (StaleRun stale) {
+        earlier = stale;
       }
-      return transaction.call();
-    } finally {
-      EARLIER.set(outer);
     }
+    return ScopedValue.where(EARLIER, earlier).call(transaction::call);
   }
 
   /** Returns the exception that has ended the previous run, or null in the first run. */
   public static StaleRun earlier() {
-    return EARLIER.get();
+    return EARLIER.isBound() ? EARLIER.get() : null;
   }
 
   /** Must be called just before a handler or an effect. */
   public static void beforeHandler() {
-    StaleRun earlier = EARLIER.get();
+    StaleRun earlier = earlier();
     if (earlier != null) {
       earlier.beforeNextHandler();
     }

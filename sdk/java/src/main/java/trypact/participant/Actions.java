@@ -33,9 +33,8 @@ final class Actions {
 
     /** Runs the handler, and throws unless it has accepted the call. */
     void run(Call<P> call) throws Exception {
-      try (var _ = Events.bind(call)) {
-        Objects.requireNonNull(handler.run(call), "a handler returned null, not call.ok()");
-      }
+      var answer = Events.inHandler(call, () -> handler.run(call));
+      Objects.requireNonNull(answer, "a handler returned null, not call.ok()");
       call.requireUnrefused();
     }
 

@@ -225,9 +225,13 @@ final class BatchRun<P> {
   private void runHandler(Loan loan, List<Call<P>> calls) throws Exception {
     Reruns.beforeHandler();
     try (var _ = client.bindHandler(null)) {
-      try (loan;
-          var _ = Events.bind(calls.getFirst())) {
-        route.batch().runAll(calls);
+      try (loan) {
+        Events.inHandler(
+            calls.getFirst(),
+            () -> {
+              route.batch().runAll(calls);
+              return null;
+            });
       }
       // This covers refusals too. After an unseen deadlock, the next routine fails, and MySQL's
       // shortest lock timeout outlasts the time limit of the coordinator's batches.

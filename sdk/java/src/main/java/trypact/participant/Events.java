@@ -3,9 +3,9 @@ package trypact.participant;
 import java.io.IOException;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.concurrent.Callable;
 import trypact.client.Client;
 import trypact.client.Topic;
-import trypact.internal.Bound;
 import trypact.internal.ClientLink;
 import trypact.internal.Payloads;
 import trypact.internal.ProcessMapper;
@@ -20,7 +20,7 @@ import trypact.internal.jdbc.Routines;
  */
 public final class Events {
   // A call whose handler runs on this thread.
-  private static final ThreadLocal<Call<?>> RUNNING = new ThreadLocal<>();
+  private static final ScopedValue<Call<?>> RUNNING = ScopedValue.newInstance();
 
   private Events() {}
 
@@ -44,8 +44,8 @@ public final class Events {
    */
   public static void publish(Connection connection, String topic, String key, Object payload)
       throws SQLException {
-    Call<?> call = RUNNING.get();
-    write(call == null ? ProcessMapper.get() : call.payloads, connection, topic, key, payload);
+    Payloads payloads = RUNNING.isBound() ? RUNNING.get().payloads : ProcessMapper.get();
+    write(payloads, connection, topic, key, payload);
   }
 
   /** Publishes with the mapper of a client, for a process whose clients have different mappers. */
@@ -55,18 +55,15 @@ public final class Events {
     write(ClientLink.of(client).payloads(), connection, topic, key, payload);
   }
 
-  /** Marks this thread as running the handler of a call. */
-  static Bound bind(Call<?> call) {
-    Call<?> outer = RUNNING.get();
-    RUNNING.set(call);
-    return outer == null ? RUNNING::remove : () -> RUNNING.set(outer);
+  /** Runs the handler of a call, so that its events are checked and encoded for that call. */
+  static <T> T inHandler(Call<?> call, Callable<T> handler) throws Exception {
+    return ScopedValue.where(RUNNING, call).call(handler::call);
   }
 
   private static void write(
       Payloads payloads, Connection connection, String topic, String key, Object payload)
       throws SQLException {
-    Call<?> call = RUNNING.get();
-    if (call != null && call.effect != null) {
+    if (RUNNING.isBound() && RUNNING.get().effect != null) {
       throw new IllegalStateException(
           "an external handler runs repeatedly, even after the decision Cancel, so it cannot"
               + " publish; publish in a Confirm, a Cancel or a message that follows this step");

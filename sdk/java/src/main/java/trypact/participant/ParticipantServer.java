@@ -41,7 +41,7 @@ public final class ParticipantServer implements AutoCloseable {
   private final ScheduledThreadPoolExecutor timer =
       new ScheduledThreadPoolExecutor(1, Thread.ofPlatform().name("trypact-read-limit").factory());
   // An interrupt closes the connection of a thread that reads a request, and never hits a handler.
-  private final ThreadLocal<Interrupter> reading = new ThreadLocal<>();
+  private final ScopedValue<Interrupter> reading = ScopedValue.newInstance();
 
   ParticipantServer(HttpServer server, Participant participant, Duration readLimit) {
     // Not virtual threads, because the JVM lists no monitors for them; see trypact.spring.Monitors.
@@ -104,10 +104,9 @@ public final class ParticipantServer implements AutoCloseable {
   /** The JDK's own limit is a system property, which would apply to the application's servers. */
   private void runWithLimit(Runnable exchange, Duration limit) {
     var current = new Interrupter();
-    reading.set(current);
     var timeout = timer.schedule(current::interrupt, limit.toMillis(), MILLISECONDS);
     try {
-      exchange.run();
+      ScopedValue.where(reading, current).run(exchange);
     } finally {
       current.end();
       timeout.cancel(false);

@@ -32,6 +32,7 @@ import trypact.participant.Refuse;
  * the same reason, the SQL of a readOnly method is checked only in such a Try.
  */
 final class SpringScope {
+  // A subtask would inherit a ScopedValue, but not the transaction, which Spring binds to a thread.
   static final ThreadLocal<SpringScope> CURRENT = new ThreadLocal<>();
 
   private static final String READ_ONLY =
