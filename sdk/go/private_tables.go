@@ -22,8 +22,7 @@ func (p *Participant[Tx]) keepTablesPrivate() error {
 	go func() {
 		defer close(refusal)
 		for name, each := range p.databases.byName.Range {
-			call := Envelope{Database: name.(string)}
-			call.Operation = OperationInspect
+			call := Envelope{Database: name.(string), Operation: OperationInspect}
 			if err := each.(*fence[Tx]).requireRoutines(ctx, call); hasCode(err, exposedTables) {
 				refusal <- err
 				return

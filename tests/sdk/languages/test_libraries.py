@@ -93,13 +93,15 @@ def test_go_service_confirms_all_orders_when_it_is_busy(servers: dict[str, str])
 
 @pytest.mark.go
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
-def test_go_code_passes_gofmt_and_vet() -> None:
+def test_go_code_passes_gofmt_vet_and_fix() -> None:
     gofmt = Path(go(GO_LIBRARY, "env", "GOROOT").strip()) / "bin" / "gofmt"
 
     assert run_tool([gofmt, "-l", GO_LIBRARY, GO_EXAMPLE], ROOT) == ""
     for module in GO_MODULES:
         # With the flag of the other builds, the dependencies are compiled only once.
         go(module, "vet", "-race", "./...")
+    # It finds the code that a newer feature of Go can replace.
+    assert go(GO_LIBRARY, "fix", "-race", "-diff", "./...") == ""
 
 
 @pytest.mark.soak
