@@ -206,9 +206,8 @@ def _reader(wanted: Any, strict: bool) -> _Reader:
 
 
 def _wrong(value: Any, path: str, wanted: str) -> PayloadError:
-    if value is None:
-        return PayloadError(path, f"is null, not {wanted}")
-    return PayloadError(path, f"is {_JSON_NAMES.get(type(value), 'a value')}, not {wanted}")
+    given = "null" if value is None else _JSON_NAMES.get(type(value), "a value")
+    return PayloadError(path, f"is {given}, not {wanted}", expected=wanted)
 
 
 _JSON_NAMES: dict[type, str] = {
