@@ -46,10 +46,10 @@ def serve(
         else:
             participant.run(listen, coordinator=coordinator, advertise=advertise)
     except ModuleNotFoundError as missing:
-        raise click.ClickException(
-            f"this command needs {missing.name}; {install_hint('psycopg')} for PostgreSQL, "
-            'or ".[mysql]" for MySQL and MariaDB'
-        ) from None
+        hint = f'{install_hint("psycopg")} for PostgreSQL, or ".[mysql]" for MySQL and MariaDB'
+        if missing.name == "jsonschema":
+            hint = install_hint("server")
+        raise click.ClickException(f"this command needs {missing.name}; {hint}") from None
     except (TrypactError, SystemExit) as error:
         raise click.ClickException(str(error)) from None
     except ValueError as error:

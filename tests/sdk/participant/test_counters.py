@@ -266,7 +266,7 @@ def test_file_and_attribute_show_the_sql_of_the_guide(url: str, tmp_path: Path) 
 # A part of the guide's file, its replacement, and the start of the error.
 INVALID_KEYS = [
     ("take = {", "take = { where.a = 1.5,", "tcc.debit.take.where.a is invalid"),
-    ("take = {", "take = { where.a.null = false,", "tcc.debit.take: the value of a in `where`"),
+    ("take = {", "take = { where.a.null = false,", "tcc.debit.take.where.a.null is invalid"),
     ("take = {", "take = { where.a = {},", "tcc.debit.take.where.a"),
     ("tcc.debit", "message.debit", "message.debit.take is invalid; expected take in [tcc.NAME]"),
     ("tcc.credit", "saga.credit", "saga.credit.add is invalid; expected add in [tcc.NAME] or"),

@@ -108,6 +108,7 @@ INVALID_KEYS = [
     ('"integer"', "[]", "tcc.reserve.request.n is invalid; expected "),
     ('"integer"', '[{ a = "int" }]', "tcc.reserve.request.n.a is invalid; expected "),
     ('refuse = "out_of_stock"', "rows = true", "tcc.reserve.try.rows is invalid; expected the"),
+    ('refuse = "out_of_stock"', "rows = 2026-01-01", "tcc.reserve.try.rows is invalid; expected"),
     ('refuse = "out_of_stock"', 'rows = [1, "x"]', "tcc.reserve.try.rows is invalid; expected"),
 ]
 INVALID_MEANINGS = [
@@ -165,6 +166,12 @@ def test_error_names_the_file_and_the_key_without_words_of_python(
     assert not PYTHON_WORDS.search(output)
     assert SCHEMA.is_valid(tomllib.loads(text)) == ((old, new, error) in INVALID_MEANINGS)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["stock.db", "stock.toml"]
+
+
+def test_error_names_the_key_when_an_integer_is_a_float(tmp_path: Path) -> None:
+    output = run(tmp_path, EXAMPLE.replace('refuse = "out_of_stock"', "rows = 1.0"))[1]
+
+    assert output.startswith("stock.toml: tcc.reserve.try.rows is invalid; expected the number")
 
 
 def test_error_names_the_line_when_the_file_is_not_toml(tmp_path: Path) -> None:
