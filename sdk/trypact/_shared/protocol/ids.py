@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Container
+from uuid import UUID
 
 from trypact._shared.protocol.limits import BRANCH_ID_BYTES_MAX
 
@@ -16,14 +17,14 @@ UNKNOWN_FENCE = "?"
 
 
 def uuid7() -> str:
-    """Return a UUID of version 7 (RFC 9562): 48 bits of milliseconds, 74 random bits."""
+    """Return a UUID of version 7 (RFC 9562): 48 bits of milliseconds, 74 random bits.
+
+    `uuid.uuid7` never follows a clock back, so one wrong reading would sort all later ids of a
+    process behind those of its successor. Its ids of one millisecond also share all but 32 random
+    bits, and without tokens an xid must be hard to guess.
+    """
     milliseconds = time.time_ns() // 1_000_000
-    random = int.from_bytes(os.urandom(10), "big")
-    value = (milliseconds & 0xFFFF_FFFF_FFFF) << 80 | random
-    value = value & ~(0xF << 76) | 0x7 << 76
-    value = value & ~(0x3 << 62) | 0x2 << 62
-    digits = f"{value:032x}"
-    return "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
+    return str(UUID(bytes=milliseconds.to_bytes(6) + os.urandom(10), version=7))
 
 
 def default_branch_id(name: str, used: Container[str], prefix: str = "") -> str:
