@@ -19,7 +19,7 @@ def main() -> int:
         sys.stderr.write(f"error: on Windows, trypact needs WSL ({_WSL_GUIDE})\n")
         return FAILED
     try:
-        from trypact_coordinator.cli.main import main as run
+        from trypact_coordinator.cli.main import main as run  # noqa: PLC0415 (may fail)
     except ModuleNotFoundError as missing:
         sys.stderr.write(
             "error: the command line is not installed\n"

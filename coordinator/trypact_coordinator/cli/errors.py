@@ -9,6 +9,9 @@ from typing import Any
 from trypact._shared.protocol.connection_faults import Fault
 from trypact._shared.protocol.metadata import reason_of
 
+# `--help` and `serve` import this module, and must not import gRPC with it.
+lazy from trypact._shared.protocol.channels import ConnectionFailed
+
 from trypact_coordinator.cli.error_help import fix_for
 from trypact_coordinator.text import one_line
 
@@ -80,9 +83,6 @@ def from_rpc_error(error: Any, message: str, server: str) -> CommandError:
         message: what could not be done, such as "transaction X could not be shown".
         server: the address that was called.
     """
-    # `--help` and `serve` import this module, and must not import gRPC with it.
-    from trypact._shared.protocol.channels import ConnectionFailed
-
     status, details = error.code().name, error.details() or "no details"
     if isinstance(error, ConnectionFailed) and error.fault is not Fault.OTHER_SERVICE:
         fix = f"{error.remedy[0].upper()}{error.remedy[1:]}."

@@ -7,6 +7,11 @@ from secrets import token_hex
 
 from trypact_coordinator.journal import url as urls
 from trypact_coordinator.ports import Journal
+lazy from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
+lazy from trypact_coordinator.journal.mysql.journal import MysqlJournal
+lazy from trypact_coordinator.journal.mysql.vitess.journal import VitessJournal
+lazy from trypact_coordinator.journal.postgres.journal import PostgresJournal
+lazy from trypact_coordinator.journal.sqlite.journal import SqliteJournal
 
 __all__ = ["open_journal"]
 
@@ -23,22 +28,12 @@ def open_journal(url: str, *, moved: bool = False, exclusive: bool = False) -> J
             migration that needs a stop, which a coordinator does on SQLite.
     """
     if url == "memory:":
-        from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
-
         return MemoryJournal(MemoryStore(incarnation=token_hex(16)))
     database = urls.database_of(url, urls.ALL_URLS)
     if database == "sqlite":
-        from trypact_coordinator.journal.sqlite.journal import SqliteJournal
-
         return SqliteJournal(urls.sqlite_path(url), moved=moved, migrates=not exclusive)
     if database == "postgres":
-        from trypact_coordinator.journal.postgres.journal import PostgresJournal
-
         return PostgresJournal(url, moved=moved, exclusive=exclusive)
     if urls.is_vitess(url):
-        from trypact_coordinator.journal.mysql.vitess.journal import VitessJournal
-
         return VitessJournal(url, moved=moved, exclusive=exclusive)
-    from trypact_coordinator.journal.mysql.journal import MysqlJournal
-
     return MysqlJournal(url, moved=moved, exclusive=exclusive)

@@ -1,10 +1,17 @@
 """The command `schema`."""
 
+import os
+from importlib import import_module
 from importlib.resources import files
+from typing import Any
 
 import click
+lazy from sqlalchemy import MetaData, create_mock_engine
+lazy from trypact.fence import fence_table
 
 from trypact_shop.runtime.process.endpoints import ENDPOINTS
+lazy from trypact_shop.participants.order.storage.shards import SHARDS_VARIABLE
+lazy from trypact_shop.runtime.persistence.database import create_tables
 
 # Importing the tables here would slow down the start of all commands.
 _FOLDER = files("trypact_shop.participants")
@@ -36,16 +43,6 @@ _DIALECTS = {
 )
 def schema(service: str, database: str, shards: int | None) -> None:
     """Print the statements that create the tables of a service, to run them manually."""
-    import os
-    from importlib import import_module
-    from typing import Any
-
-    from sqlalchemy import MetaData, create_mock_engine
-    from trypact.fence import fence_table
-
-    from trypact_shop.participants.order.storage.shards import SHARDS_VARIABLE
-    from trypact_shop.runtime.persistence.database import create_tables
-
     if shards is not None:
         os.environ[SHARDS_VARIABLE] = str(shards)
 

@@ -88,7 +88,7 @@ def serve(names: Sequence[str], **options: Any) -> None:
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     """Return uvloop's factory; None where it is not installed."""
     try:
-        import uvloop
+        import uvloop  # noqa: PLC0415 (optional)
     except ImportError:
         return None
     return uvloop.new_event_loop

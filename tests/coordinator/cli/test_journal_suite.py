@@ -12,7 +12,7 @@ import pytest
 from trypact_coordinator.cli.errors import CommandError
 from trypact_coordinator.cli.journal import journal
 from trypact_coordinator.core.errors import InvalidArgument, NotAJournal
-from trypact_coordinator.journal_conformance import MODULES, database, runner
+from trypact_coordinator.journal_conformance import MODULES, database
 from trypact_coordinator.journal_conformance.database import ScratchDatabase, UnsuitableDatabase
 from trypact_coordinator.journal_conformance.runner import CaseResult
 
@@ -159,7 +159,7 @@ def test_journal_test_fails_when_a_case_is_skipped(
 ) -> None:
     results = [CaseResult("find", "a"), CaseResult("find", "b"), CaseResult("takeover", "c")]
     results.append(CaseResult("takeover", "d", "skipped", "not staged"))
-    monkeypatch.setattr(runner, "run_suite", lambda *_: results)
+    monkeypatch.setattr("trypact_coordinator.cli.journal.run_suite", lambda *_: results)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
 
     with pytest.raises(CommandError, match="is incomplete") as caught:

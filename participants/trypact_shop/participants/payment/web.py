@@ -14,6 +14,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.templating import Jinja2Templates
+lazy import segno
 
 from trypact_shop.contracts.alipay_signing import printable, received_text
 from trypact_shop.contracts.amounts import yuan
@@ -111,9 +112,6 @@ def _explain(request: Request, error: ShopError, return_url: str) -> Response:
 
 def _qr_code(text: str) -> str:
     """Return the image of a QR code as a data URL."""
-    # Imported on first use, because it slows down the start of the service.
-    import segno
-
     return str(segno.make_qr(text).svg_data_uri(scale=6))
 
 
