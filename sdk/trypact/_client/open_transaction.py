@@ -8,6 +8,10 @@ import asyncio
 import sys
 from typing import Any
 
+lazy from asgiref.sync import AsyncToSync
+lazy from django.conf import settings
+lazy from django.db import connections
+
 from trypact._diagnostics.private_names import private_attribute
 from trypact._replays import is_handling
 from trypact.errors import InvalidRequest
@@ -23,8 +27,6 @@ async def reject_open_transaction_async(name: str) -> None:
     """Raise InvalidRequest if the code that runs this coroutine is in a transaction of Django."""
     if not _needs_check():
         return
-    from asgiref.sync import AsyncToSync
-
     # Django hides a thread's connections from its event loop, such as that of `asyncio.run`.
     loop = asyncio.get_running_loop()
     asyncio._set_running_loop(None)  # noqa: SLF001
@@ -46,9 +48,6 @@ def _needs_check() -> bool:
 
 
 def _check_thread(name: str) -> None:
-    from django.conf import settings
-    from django.db import connections
-
     for connection in connections.all(initialized_only=True) if settings.configured else ():
         if _is_in_transaction(connection):
             raise InvalidRequest(

@@ -17,17 +17,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from importlib import import_module
 from importlib.util import find_spec
 from textwrap import indent
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-lazy from sqlalchemy import MetaData, Table, text
+lazy from sqlalchemy import Column, MetaData, Table, text
 
 from trypact.errors import WrongTable
 lazy from trypact._database.compiled import table_name
-
-if TYPE_CHECKING:
-    from sqlalchemy import Column
-
-    from trypact._database.connection import SqlConnection
+lazy from trypact._database.connection import SqlConnection
 
 BATCH_ROWS = 10_000
 # A change that no reader needs is made only in this many rows, so that it cannot prolong the stop.

@@ -4,6 +4,7 @@ from functools import cache
 
 from trypact._database.connection import Driver
 from trypact._drivers.plain_driver import PlainDriver
+lazy from trypact._drivers.psycopg.driver import ASYNC_PSYCOPG, SYNC_PSYCOPG
 
 
 @cache
@@ -11,6 +12,4 @@ def driver_named(name: str, is_async: bool) -> Driver:
     """Return the driver for these attributes of a dialect: `driver` and `is_async`."""
     if name != "psycopg":
         return PlainDriver()
-    from trypact._drivers.psycopg.driver import ASYNC_PSYCOPG, SYNC_PSYCOPG
-
     return ASYNC_PSYCOPG if is_async else SYNC_PSYCOPG

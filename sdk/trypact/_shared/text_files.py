@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
+lazy import webencodings
+
 # PEM is ASCII, so all other bytes are a byte order mark, the zeros of UTF-16, or a comment.
 _NOT_IN_PEM = bytes([0, *range(0x80, 0x100)])
 _NOT_TEXT = "it is not text in UTF-8 or in UTF-16 with a byte order mark; save it as UTF-8"
@@ -17,9 +19,6 @@ def decode_text(data: bytes) -> str:
 
     Raises UnicodeError, which contains nothing of the data, because that may be a secret.
     """
-    # Imported here, because most processes read no file.
-    import webencodings
-
     try:
         text, _ = webencodings.decode(data, "utf-8", errors="strict")
     except UnicodeError:

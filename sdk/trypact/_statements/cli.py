@@ -35,7 +35,7 @@ def serve(
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     coordinator = None if server == "off" else server
     try:
-        from trypact._statements.from_file import counter_statements, load
+        from trypact._statements.from_file import counter_statements, load  # noqa: PLC0415
 
         participant = load(file, creates_fence=not (check or show_sql))
         if show_sql:

@@ -7,7 +7,7 @@ from typing import Any
 from trypact._statements.attribute_types import model_attributes
 from trypact.errors import Refuse
 
-_MISSING = object()
+_MISSING = sentinel("_MISSING")
 
 
 def elements_of(request: object, each: str | None) -> Collection[object]:

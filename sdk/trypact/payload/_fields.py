@@ -6,8 +6,10 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any, Final, NamedTuple
 
+lazy import msgspec
+
 # Stands for a default that is not declared, and for a value that a payload lacks.
-ABSENT: Final[Any] = object()
+ABSENT: Final[Any] = sentinel("ABSENT")
 
 
 class Field(NamedTuple):
@@ -32,8 +34,6 @@ def fields_of(model: Any) -> Mapping[str, Field] | None:
             fields[name] = Field((), private.default, private.default_factory)
         return fields
     if hasattr(model, "__struct_fields__"):
-        import msgspec
-
         return {
             field.name: Field(
                 (field.encode_name,),
@@ -109,8 +109,6 @@ def with_attributes(model: object, values: Mapping[str, object]) -> object:
     changed: Any = copy.copy(model)
     for name, value in values.items():
         if hasattr(model, "__struct_fields__"):
-            import msgspec
-
             msgspec.structs.force_setattr(changed, name, value)
         elif name in getattr(model, "__private_attributes__", ()):
             setattr(changed, name, value)

@@ -18,6 +18,9 @@ from typing import (
 )
 
 from google.protobuf.message import Message
+lazy import msgspec
+lazy from google.protobuf import json_format
+lazy from google.protobuf.message_factory import GetMessageClass
 
 from trypact._base_errors import PayloadError
 from trypact.payload._numbers import Number, check_fits_float, check_number, untyped
@@ -80,8 +83,6 @@ class _Msgspec:
         return hasattr(model, "__struct_fields__") and hasattr(model, "__struct_config__")
 
     def to_json(self, value: Any, path: str) -> Any:
-        import msgspec
-
         _check_numbers(value, path)
         try:
             return msgspec.to_builtins(value, str_keys=True, order="deterministic")
@@ -89,8 +90,6 @@ class _Msgspec:
             raise PayloadError(path, str(error), is_sentence=True) from error
 
     def from_json(self, model: Any, value: Any, path: str, *, strict: bool) -> Any:
-        import msgspec
-
         try:
             # Only from JSON does msgspec read a number as exactly as the type of its field allows.
             data = msgspec.json.encode(value, enc_hook=lambda number: msgspec.Raw(str(number)))
@@ -234,8 +233,6 @@ class _Protobuf:
         return issubclass(model, Message)
 
     def to_json(self, value: Any, path: str) -> Any:
-        from google.protobuf import json_format
-
         try:
             plain = json_format.MessageToDict(value, preserving_proto_field_name=True)
         except (json_format.Error, TypeError, ValueError) as error:
@@ -243,8 +240,6 @@ class _Protobuf:
         return _known_fields(value.DESCRIPTOR, plain, path, strict=True)
 
     def from_json(self, model: Any, value: Any, path: str, *, strict: bool) -> Any:
-        from google.protobuf import json_format
-
         # protobuf's own error for other values depends on the message type.
         if not isinstance(value, dict) and not _is_special(model.DESCRIPTOR):
             raise PayloadError(path, f"is not an object with the fields of {model.DESCRIPTOR.name}")
@@ -288,8 +283,6 @@ def _field_value(field: Any, value: Any, path: str, strict: bool) -> Any:
 
 def _parsed_message(model: Any, value: Any) -> Any:
     """Return the message for plain JSON values. Raises protobuf's ParseError."""
-    from google.protobuf import json_format
-
     try:
         return json_format.ParseDict(value, model())
     except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -299,9 +292,6 @@ def _parsed_message(model: Any, value: Any) -> Any:
 
 def _located_error(model: Any, value: Any, path: str, reason: str) -> PayloadError:
     """Return the error of the innermost invalid field."""
-    from google.protobuf import json_format
-    from google.protobuf.message_factory import GetMessageClass
-
     if isinstance(value, dict) and not _is_special(model.DESCRIPTOR):
         for name, item in value.items():
             field = _field(model.DESCRIPTOR, name)

@@ -5,7 +5,6 @@ import random
 from asyncio import to_thread
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 from tests.system.cluster.coordinators import coordinators_of
@@ -25,7 +24,7 @@ _LOSS = "SELECT loss FROM term WHERE lost_epoch > 0"
 async def running_orders(
     folder: Path,
     rng: random.Random,
-    environment: Mapping[str, str] = MappingProxyType({}),
+    environment: Mapping[str, str] = frozendict(),
     kind: Callable[[Path, str, int], Load] = Orders,
     new_database: Callable[[], Database] = ReplicatedDatabase,
 ) -> AsyncIterator[Faults[Any]]:

@@ -2,21 +2,19 @@
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.exc import InvalidatePoolError
 from sqlalchemy.pool import ConnectionPoolEntry
+lazy from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from trypact._drivers.sqlalchemy.driver_differences import engine_driver
 from trypact._drivers.sqlalchemy.sqlite import set_up_engine
 from trypact._shared.optional_imports import requires_extra
 from trypact._shared.security.urls import url_problem
-
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine
 
 # A PostgreSQL connection that was idle for longer is tested before its next use.
 TESTED_AFTER_S = 1.0
@@ -74,9 +72,6 @@ def async_sqlite_engine(database: str | Path | URL, **arguments: Any) -> AsyncEn
         ValueError: the URL is not a SQLite URL, or names an in-memory database, which connections
             do not share.
     """
-    # Imported here, because synchronous participants start faster without it.
-    from sqlalchemy.ext.asyncio import create_async_engine
-
     url = _file(database).set(drivername="sqlite+aiosqlite")
     engine = create_async_engine(url, **{"hide_parameters": True, **arguments})
     set_up_engine(engine.sync_engine)

@@ -30,9 +30,9 @@ class EphemeralCertificate:
 
     def __init__(self, participant: str) -> None:
         try:
-            from cryptography import x509
-            from cryptography.hazmat.primitives import hashes, serialization
-            from cryptography.hazmat.primitives.asymmetric import ec
+            from cryptography import x509  # noqa: PLC0415
+            from cryptography.hazmat.primitives import hashes, serialization  # noqa: PLC0415
+            from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
         except ImportError as error:
             raise ParticipantError(
                 f"{participant} needs the package `cryptography` to create its certificate, "

@@ -9,6 +9,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+lazy from google.protobuf.message import DecodeError
+lazy from google.rpc import error_details_pb2, status_pb2
+
 from trypact._shared.text_files import read_secret_text, read_variable
 
 # Authenticates the coordinator in its calls to a participant; see RegisterResponse.call_key.
@@ -93,10 +96,6 @@ def reason_of(trailer: Any) -> str | None:
 
     It is None without a google.rpc.Status, and "" for a status without a reason of trypact.
     """
-    # Imported here, so that the command line starts faster.
-    from google.protobuf.message import DecodeError
-    from google.rpc import error_details_pb2, status_pb2
-
     for key, value in trailer or ():
         if key == "grpc-status-details-bin":
             info = error_details_pb2.ErrorInfo()

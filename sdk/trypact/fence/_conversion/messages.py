@@ -8,14 +8,10 @@ no kind, which only the relay that purges them needs.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
-lazy from sqlalchemy import String, func, literal_column
+lazy from sqlalchemy import ColumnElement, String, Table, func, literal_column
 
 from trypact._database.conversion import Conversion
-
-if TYPE_CHECKING:
-    from sqlalchemy import ColumnElement, Table
 
 # LIKE would ignore the case on SQLite, and `=` ignores a trailing space on MySQL.
 _KIND = """CASE

@@ -5,16 +5,14 @@ SQLite has no script, and no SHA-256 with which it could find a side row.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 lazy from sqlalchemy import text
 
 from trypact._database.conversion import Conversion
 from trypact.fence._conversion.rows import EXPIRY_HEADER, converted
 from trypact.fence._rules import Key
-
-if TYPE_CHECKING:
-    from trypact._database.connection import SqlConnection
+lazy from trypact._database.connection import SqlConnection
 
 _HAS_HEADER = f"SUBSTR(result, 1, 17) = x'{EXPIRY_HEADER.hex()}'"
 # The expressions that differ between the dialects. `phrase` is the reason without generated values.
