@@ -26,6 +26,8 @@ from trypact_coordinator.testing.conformance.case_run import IsLocalPivot, NotSe
 from trypact_coordinator.testing.conformance.cases import CASES, WAIVERS
 from trypact_coordinator.testing.conformance.local_pivots import LOCAL_PIVOT_CASES
 from trypact_coordinator.testing.conformance.target import RemoteTarget, Target, Unreachable
+lazy from trypact_coordinator.testing.conformance.http_target import HttpTarget
+lazy from trypact_coordinator.testing.conformance.signature_cases import SIGNATURE_CASES
 
 # Characters shown of the output of a failed command.
 _OUTPUT_MAX = 300
@@ -228,10 +230,6 @@ async def _run_cases(address: str, subject: ActionUnderTest) -> Report:
     target: Target
     cases = LOCAL_PIVOT_CASES if subject.is_local_pivot else CASES
     if _is_url(address):
-        # Only these cases need aiohttp, which takes long to import.
-        from trypact_coordinator.testing.conformance.http_target import HttpTarget
-        from trypact_coordinator.testing.conformance.signature_cases import SIGNATURE_CASES
-
         target, cases = HttpTarget(address, _signing_key()), (*cases, *SIGNATURE_CASES)
     else:
         target = RemoteTarget(address)
