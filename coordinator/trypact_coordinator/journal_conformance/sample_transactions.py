@@ -126,7 +126,7 @@ def stuck(record: Record, at: int | None = None) -> Record:
 
 
 def large(xid: str, branches: int = 8, size: int = 20_000) -> list[Record]:
-    """Return the records of an interactive transaction with so many large payloads and results.
+    """Return the records of an interactive transaction with this many large payloads and results.
 
     The last Try is still in flight.
     """

@@ -786,9 +786,11 @@ class BranchDetail(_message.Message):
     skip_advice: _builtins.str
     """Describes `skip_result`, and what is left to correct by hand."""
     has_provisional_result: _builtins.bool
-    """Its Try is pending, and `result` is the provisional result, such as a payment page."""
+    """True if the branch's Try is pending, and `result` is the provisional result, such as a payment
+    page.
+    """
     is_polled: _builtins.bool
-    """Its current operation has answered PENDING, so that further calls are polls."""
+    """True if the branch's current operation has answered PENDING, so that further calls are polls."""
     @_builtins.property
     def next_attempt_at(self) -> _timestamp_pb2.Timestamp:
         """Time of the next call; unset while a call is in flight or none is scheduled."""

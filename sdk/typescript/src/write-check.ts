@@ -12,7 +12,8 @@ import { untilAborted } from "./waiting.js";
 const CHECK_TIMEOUT_MS = 5000;
 // A connection that has not begun its transaction by then may be lost.
 const SILENCE_MS = 1000;
-// Both attempts end in time, so that a long migration collects no blocked connections.
+// The wait for a lock is so short that both attempts of a check end in time. A long migration would
+// otherwise collect blocked connections.
 const LOCK_WAIT_S = 2;
 const MYSQL_LIMIT = `SET @trypact_check = @@lock_wait_timeout, lock_wait_timeout = ${LOCK_WAIT_S}`;
 const MYSQL_RESTORE = "SET lock_wait_timeout = @trypact_check";

@@ -299,7 +299,8 @@ class Pacing:
             self._postpone(pacer, lane, waiting, now, round(_delay_us(pacer, lane, now) * jitter))
             return
         pacer.add(lane, waiting, now)
-        # Otherwise the queue's timer is due soon and sends the call.
+        # A backlog needs no immediate attempt if its timer is due soon, because that timer sends
+        # it.
         if len(pacer) == 1 or queue.timer_at > now + CATCH_UP_US:
             self._send_due(queue, now)
 

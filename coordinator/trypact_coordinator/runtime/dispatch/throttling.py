@@ -24,7 +24,7 @@ GAP_MS_MAX = 3_000
 # After this time without any result, rejections show an exhausted quota and count as ordinary
 # failures. A large backlog that is slowed would otherwise need hours until a branch is stuck.
 EXHAUSTED_US = 300 * SECOND
-# A last poll is slowed only if the reservations let its deadline wait at least so long.
+# A last poll is slowed only if the reservations let its deadline wait at least this long.
 _GRACE_US_MIN = 300 * SECOND
 
 

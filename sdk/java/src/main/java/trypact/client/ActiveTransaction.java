@@ -48,7 +48,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   String secret = "";
   String traceParent = ThreadScope.get().traceParent();
   volatile Span span = Span.NONE;
-  // It changes only before the first request, when the transaction's key selects an attempt.
+  // The xid changes only before the first request, when the transaction's key selects an attempt.
   volatile String xid;
   // The ids of a joined service begin with the id of its call, so they are unique in all services.
   private final String prefix;
