@@ -488,7 +488,7 @@ async def test_order_is_rejected_until_the_registered_address_first_responds(
         assert (await client.decision("1")).decision is trypact.Decision.UNKNOWN
 
         async with Proxy(port, own_port=advertised):
-            await until(lambda: not known["inventory"].uncallable)
+            await until(lambda: not known["inventory"].instances.uncallable)
             await client.execute("order", reserve, xid="1")
     assert [call.operation.name for call in scripted.seen] == ["TRY", "CONFIRM"]
 

@@ -44,7 +44,7 @@ from trypact_coordinator.ports import (
     StoredDecision,
 )
 from trypact_coordinator.runtime.participants.fence_scan import Scanned, scan
-from trypact_coordinator.runtime.participants.participant_instances import CleanupReport
+from trypact_coordinator.runtime.participants.registered_participant import CleanupReport
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
@@ -115,7 +115,9 @@ class FenceCleaner:
             await objects.delete(fences.pop(name))
         index, count = self._position()
         # The run of a participant without instances continues when it is back.
-        own = [name for name in sorted(participants) if participants[name].expected(now())]
+        own = [
+            name for name in sorted(participants) if participants[name].instances.expected(now())
+        ]
         own = own[index::count]
         for name in own:
             if name not in fences:
@@ -129,7 +131,8 @@ class FenceCleaner:
                 if not fences[name].due_at <= now() < stop_at:
                     break
                 own.remove(name)
-                fences[name] = await self._advance(fences[name], has_url=participants[name].has_url)
+                has_url = participants[name].catalog.has_url
+                fences[name] = await self._advance(fences[name], has_url=has_url)
                 await objects.save(fences[name])
                 own.append(name)
 
@@ -144,7 +147,7 @@ class FenceCleaner:
                     participant=name,
                     remedy=f"see `trypact participant orphans {name}`",
                 )
-            participants[name].cleanup_report = report
+            participants[name].on_cleanup(report)
 
     async def _advance(self, progress: CleanupProgress, *, has_url: bool) -> CleanupProgress:
         """Clean the next page. A database that fails is left out until the next run."""

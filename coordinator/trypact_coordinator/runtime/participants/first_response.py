@@ -46,7 +46,7 @@ class FirstResponses:
         Call it before the first `check`. A coordinator with those settings verifies them again.
         """
         for known in self._registry.participants().values():
-            for each in known.valid():
+            for each in known.instances.valid():
                 if not (each.is_fixed_url or each.draining or each.has_lapsed):
                     self._watches[each.key] = asyncio.create_task(self._check_permitted(each))
 

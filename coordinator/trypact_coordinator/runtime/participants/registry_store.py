@@ -68,9 +68,7 @@ class RegistryStore:
             renewed_at = instance.renewed_at if instance.draining or instance.has_lapsed else now
             self._directory.put(replace(instance, renewed_at=renewed_at), registers=True)
         for participant in self._participants.values():
-            # Otherwise each loaded subscription would seem new, and registrations would wait for
-            # it.
-            participant.subscribed_at = max(i.registered_at for i in participant.instances.values())
+            participant.on_loaded()
         return instances
 
     async def exchange(self, cluster: Cluster) -> None:
@@ -128,10 +126,10 @@ class RegistryStore:
         self._directory.put(instance, registers=is_new)
         participant = self._participants[stored.participant]
         if heartbeat is not None and heartbeat.received_at == instance.renewed_at:
-            participant.heartbeats[stored.instance] = heartbeat
+            participant.heartbeats.on_loaded(heartbeat)
         now = self._clock.now()
-        was_live = known is not None and participant.is_live(known, now)
-        if participant.is_live(instance, now) and (is_new or not was_live):
+        was_live = known is not None and participant.instances.is_live(known, now)
+        if participant.instances.is_live(instance, now) and (is_new or not was_live):
             self._on_reconnect(stored.participant)
 
     async def refresh(self, name: str) -> dict[str, Instance]:
@@ -152,14 +150,15 @@ class RegistryStore:
     async def save_lapses(self) -> None:
         """Save which instances have lapsed, so that they get no calls after a restart either."""
         for name, known in list(self._participants.items()):
-            now, rows = self._clock.now(), known.instances.values()
-            if all(row.draining or row.has_lapsed == known.has_lapsed(row, now) for row in rows):
+            now, instances = self._clock.now(), known.instances
+            rows = [row for row in instances.values() if not row.draining]
+            if all(row.has_lapsed == instances.has_lapsed(row, now) for row in rows):
                 continue
             async with self.changing:
                 for stored in (await self.refresh(name)).values():
                     row = self._participants[name].instances[stored.instance]
-                    new = replace(stored, has_lapsed=known.has_lapsed(row, now))
-                    if row.instance in known.current and not known.live(now):
+                    new = replace(stored, has_lapsed=instances.has_lapsed(row, now))
+                    if row.instance in known.catalog.current and not known.router.live(now):
                         # After a restart, this time shows which instances were the last live ones.
                         new = replace(new, renewed_at=row.renewed_at)
                     if new != stored and await self._objects.compare_and_set(stored, new):

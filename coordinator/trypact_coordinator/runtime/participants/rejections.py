@@ -12,28 +12,37 @@ from trypact_coordinator.core.errors import (
 from trypact_coordinator.core.transaction import BranchSpec
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.dispatch.dispatcher import not_served
-from trypact_coordinator.runtime.participants.participant_instances import ParticipantInstances
+from trypact_coordinator.runtime.participants.registered_participant import RegisteredParticipant
 from trypact_coordinator.text import listed
 
 
-def unknown(spec: BranchSpec, participants: Mapping[str, ParticipantInstances]) -> CoordinatorError:
+def unknown(
+    spec: BranchSpec, participants: Mapping[str, RegisteredParticipant]
+) -> CoordinatorError:
     """Return the error for a branch whose action is not registered."""
     name, _, verb = spec.action.partition(".")
     participant = participants.get(name)
     if participant is None:
-        here = [each for each, known in participants.items() if not known.is_deregistered]
+        here = [
+            each for each, known in participants.items() if not known.instances.are_deregistered
+        ]
         return UnknownParticipant(
             f"branch {spec.id!r}: no participant {name!r} is registered"
             f"{_nearest(name, here)}; registered: {listed(participants)}"
         )
+    verbs = participant.catalog.kinds_of
     return UnknownAction(
         f"branch {spec.id!r}: participant {name!r} has no action {verb!r}"
-        f"{_nearest(verb, participant.kinds_of)}; it has: {listed(participant.kinds_of)}"
+        f"{_nearest(verb, verbs)}; it has: {listed(verbs)}"
     )
 
 
 def unavailable(
-    spec: BranchSpec, participant: ParticipantInstances, now: int, timeout_ms: int, wait_ms: int = 0
+    spec: BranchSpec,
+    participant: RegisteredParticipant,
+    now: int,
+    timeout_ms: int,
+    wait_ms: int = 0,
 ) -> ParticipantUnavailable:
     """Return the error for a branch that no instance can serve now.
 
@@ -44,16 +53,17 @@ def unavailable(
         timeout_ms: the time without a heartbeat after which an instance has lapsed.
         wait_ms: how long admission may wait for an instance that is starting.
     """
+    instances = participant.instances
     # The operator must look for a crash in one case, and at the deployment in the other.
-    if not participant.valid():
+    if not instances.valid():
         why = f"no instance of {spec.participant!r} has registered with a valid token"
-    elif participant.is_deregistered:
+    elif instances.are_deregistered:
         why = f"every instance of {spec.participant!r} is deregistered"
-    elif participant.live(now, spec):
-        why = _cannot_call(spec.participant, participant.expected(now))
-    elif participant.live(now):
+    elif participant.router.live(now, spec):
+        why = _cannot_call(spec.participant, instances.expected(now))
+    elif participant.router.live(now):
         why = not_served(spec)
-    elif participant.is_url_down and participant.has_url:
+    elif instances.is_url_down and participant.catalog.has_url:
         why = f"the URL of {spec.participant!r} has not responded for {timeout_ms} ms"
     else:
         why = f"no instance of {spec.participant!r} has sent a heartbeat for {timeout_ms} ms"

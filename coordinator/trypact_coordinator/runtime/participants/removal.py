@@ -8,6 +8,7 @@ from trypact_coordinator.logs import Logger
 from trypact_coordinator.ports import Clock, Instance, ObjectStore
 from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.participants.directory import Directory
+from trypact_coordinator.runtime.participants.registered_participant import RegisteredParticipant
 from trypact_coordinator.runtime.participants.registry_store import RegistryStore
 from trypact_coordinator.runtime.participants.subscriptions import (
     declared_by,
@@ -43,14 +44,14 @@ class Removal:
 
     async def remove_revoked(self, audit: Callable[[Instance], Awaitable[None]]) -> None:
         """Remove revoked instances from the journal, and call `audit` for each of them."""
-        for name in [name for name, each in self._participants.items() if each.removable()]:
+        for name in [name for name, each in self._participants.items() if _removable(each)]:
             async with self._store.changing:
                 stored = await self._store.refresh(name)
                 # After the instances, so that their tokens are not older than they are.
                 await self._tokens.load()
                 self._directory.apply_tokens()
                 known = self._participants.get(name)
-                for row in [stored[each] for each in known.removable()] if known else ():
+                for row in [stored[each] for each in _removable(known)] if known else ():
                     # Another coordinator may remove it too, or register it with a new token.
                     if await self._objects.compare_and_set(row, None):
                         self._directory.forget(name, [row.instance])
@@ -58,11 +59,11 @@ class Removal:
 
     async def remove_superseded(self) -> None:
         """Remove the lapsed instances whose subscription has ended. A live one registers again."""
-        for name in [name for name, each in self._participants.items() if each.superseded()]:
+        for name in [name for name, each in self._participants.items() if _superseded(each)]:
             async with self._store.changing:
                 stored = await self._store.refresh(name)
                 known = self._participants.get(name)
-                for row in [stored[each] for each in known.superseded()] if known else ():
+                for row in [stored[each] for each in _superseded(known)] if known else ():
                     if await self._objects.compare_and_set(row, None):
                         self._directory.forget(name, [row.instance])
 
@@ -77,7 +78,7 @@ class Removal:
                     f"no instance {instance!r} of {participant!r} is registered; registered: "
                     f"{listed(stored)}"
                 )
-            if len(stored) == 1 and (topics := self._participants[participant].topics):
+            if len(stored) == 1 and (topics := self._participants[participant].catalog.topics):
                 raise ParticipantInUse(
                     f"{instance!r} is the last instance of {participant!r}, which would miss the "
                     f"messages of {listed(topics)}. Start another instance first, or remove the "
@@ -106,8 +107,7 @@ class Removal:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
             now = self._clock.now()
             instances = participant.instances.values()
-            running = (i for i in instances if participant.is_live(i, now) and not i.is_fixed_url)
-            if live := [i.instance for i in running]:
+            if live := [i.instance for i in participant.instances.live(now) if not i.is_fixed_url]:
                 raise ParticipantInUse(f"{name!r} has live instances: {listed(live)}")
             # Before the search, so that no transaction can start with it afterwards.
             self._directory.take(name)
@@ -136,7 +136,7 @@ class Removal:
         async with self._store.changing:
             rows = await self._unsubscribable(name, topic)
             if not rows:
-                topics = listed(self._participants[name].topics)
+                topics = listed(self._participants[name].catalog.topics)
                 raise UnknownTopic(f"{name!r} is not subscribed to {topic!r}; its topics: {topics}")
             while rows:
                 for row in rows:
@@ -151,7 +151,7 @@ class Removal:
         stored = await self._store.refresh(name)
         if not stored:
             raise UnknownParticipant(f"no participant {name!r} is registered")
-        for row in self._participants[name].expected(self._clock.now()):
+        for row in self._participants[name].instances.expected(self._clock.now()):
             if topic in declared_by(row) and (row.is_from_settings or not row.is_fixed_url):
                 where = "the settings file" if row.is_fixed_url else f"the code of {row.instance}"
                 raise ParticipantInUse(
@@ -159,3 +159,42 @@ class Removal:
                     "the next start. Remove the topic or its action there, and deploy that first"
                 )
         return [row for row in stored.values() if topic in subscribed_by(row)]
+
+
+def _removable(participant: RegisteredParticipant) -> list[str]:
+    """Return the names of the revoked instances that are no longer needed.
+
+    The last instances remain while they are expected to register with a new token, or while a
+    subscription depends on them. Otherwise the messages of this time would never be delivered.
+    """
+    instances = participant.instances
+    if not instances.revoked or instances.recent_valid():
+        return sorted(instances.revoked)
+    subscribers = (instances.latest(), *(instances[name] for name in participant.catalog.current))
+    return [
+        name
+        for name, each in instances.items()
+        if name in instances.revoked
+        and not (instances.is_awaited(each) or (each in subscribers and instances.topics_of(each)))
+    ]
+
+
+def _superseded(participant: RegisteredParticipant) -> list[str]:
+    """Return the names of the stopped instances that have a subscription which has ended.
+
+    If such an instance stayed, the removal of later instances would revive its subscription.
+    It must have lapsed before the last heartbeat of another instance, because instances that
+    fail together keep their subscriptions. It must also have the token name of the latest
+    registration, so that a stolen token cannot remove the instances of another token.
+    """
+    instances, catalog = participant.instances, participant.catalog
+    latest = instances.latest()
+    return [
+        name
+        for name, each in instances.items()
+        if latest
+        and name not in catalog.current
+        and each.credential.name == latest.credential.name
+        and not instances.topics_of(each).keys() <= catalog.topics.keys()
+        and instances.has_lapsed(each, max(other.renewed_at for other in instances.values()))
+    ]

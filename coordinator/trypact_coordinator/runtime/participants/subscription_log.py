@@ -29,7 +29,7 @@ class SubscriptionLog:
         self._known |= current
         for name, topic in sorted(self._known - current):
             participant = self._registry.participants().get(name)
-            why = _why_ended(topic, participant.latest() if participant else None)
+            why = _why_ended(topic, participant.instances.latest() if participant else None)
             await self._audit.write(
                 AuditEntry(
                     at=self._clock.now(),

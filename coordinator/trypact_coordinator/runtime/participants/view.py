@@ -4,9 +4,9 @@ import msgspec
 
 from trypact_coordinator.core.transaction import Kind
 from trypact_coordinator.ports import Instance, RateLimit
-from trypact_coordinator.runtime.participants.participant_instances import (
+from trypact_coordinator.runtime.participants.registered_participant import (
     CleanupReport,
-    ParticipantInstances,
+    RegisteredParticipant,
     Rejections,
 )
 
@@ -38,30 +38,26 @@ class ParticipantView(msgspec.Struct, frozen=True):
     unserved_topics: tuple[str, ...] = ()
 
 
-def view_of(name: str, participant: ParticipantInstances, now: int) -> ParticipantView:
+def view_of(name: str, participant: RegisteredParticipant, now: int) -> ParticipantView:
     """Return the state of a participant at an instant."""
+    instances, catalog = participant.instances, participant.catalog
+    live = frozenset(each.instance for each in instances.live(now))
     # A fence cannot be cleaned without a live instance, so its lag would be a false alarm.
-    cleanup = participant.cleanup_report if participant.live(now) else CleanupReport()
+    cleanup = participant.cleanup_report if live else CleanupReport()
     return ParticipantView(
         name=name,
-        actions=tuple(participant.kinds_of.items()),
-        instances=tuple(participant.instances.values()),
-        live=frozenset(
-            i.instance for i in participant.instances.values() if participant.is_live(i, now)
-        ),
-        topics=tuple(participant.topics.items()),
-        call_timeouts_ms=tuple(participant.call_timeouts_ms.items()),
-        rate_limits=tuple(participant.rate_limits.items()),
-        clock_ahead_us=max(
-            (each.clock_ahead_us for each in participant.live_heartbeats(now)),
-            key=abs,
-            default=0,
-        ),
+        actions=tuple(catalog.kinds_of.items()),
+        instances=tuple(instances.values()),
+        live=live,
+        topics=tuple(catalog.topics.items()),
+        call_timeouts_ms=tuple(catalog.call_timeouts_ms.items()),
+        rate_limits=tuple(catalog.rate_limits.items()),
+        clock_ahead_us=participant.heartbeats.clock_ahead_us(live),
         orphaned_xids=cleanup.orphaned_xids,
         orphaned=cleanup.orphaned,
-        revoked=frozenset(participant.revoked),
+        revoked=instances.revoked,
         cleanup_lag_ms=cleanup.lag_ms,
-        is_available=participant.is_available(now),
+        is_available=instances.is_available(now),
         rejections=participant.rejections,
-        unserved_topics=participant.unserved_topics,
+        unserved_topics=catalog.unserved_topics,
     )
