@@ -1,109 +1,15 @@
-// The actions of a Participant: their handlers, and what an instance registers of them.
+// The table of a Participant's actions: the route of each call, and what an instance registers.
 
 import { isDeepStrictEqual } from "node:util";
-import { type PENDING, type Pending, Refuse, type Reserved } from "./answers.js";
 import { batchFormOf, type RunAll } from "./batch-handlers.js";
-import type { ArrivedCall, Call, CallRequest, Effect, Operation } from "./call.js";
-import { GeneratedValues } from "./generated.js";
-import { givesUp, refuseAsNoPivot } from "./local-pivot.js";
-import { Secrets } from "./masking.js";
+import type { ArrivedCall, Operation } from "./call.js";
+import type { Handler, MessageAction } from "./handlers.js";
+import { refuseAsNoPivot } from "./local-pivot.js";
 import { checkDuration, checkOptions, warnOfSpelling } from "./options.js";
-import { checkParser, type Parser, toFunction } from "./parsers.js";
-import { type RateLimit, type WireRateLimit, wireRateLimit } from "./rate-limit.js";
+import { checkParser, toFunction } from "./parsers.js";
+import { type WireRateLimit, wireRateLimit } from "./rate-limit.js";
 import { type Kind, participantOf } from "./transaction.js";
-import type { ActionKind, Topic, TypedAction } from "./typed.js";
-
-/**
- * Writes the effect of an operation with `db`, and must neither commit nor roll back.
- * If it throws, its writes are rolled back and the call is retried. The result of a Try is any
- * JSON value of at most 64 KiB. No handler may return `false` or `{ ok: false }`; throw a Refuse
- * or RetryLater instead.
- */
-export type Handler<C, P> = (db: C, call: Call<P>) => Promise<unknown>;
-
-/** The handlers of an action, and its options. */
-export type Action<C, P, O extends Operation> = Record<O, Handler<C, P>> & {
-  /**
-   * Checks the payload and gives it its type. If it throws, the call is refused as failed. A local
-   * pivot is first retried on other instances.
-   */
-  parse?: Parser<P>;
-  /** How long the coordinator waits for each call. Only `start` and `register` send it. */
-  callTimeoutMs?: number;
-  /** Spaces the calls, for handlers that call a provider. Only `start` and `register` send it. */
-  rateLimit?: RateLimit;
-};
-
-/** The handler of an action that receives messages or notices, and its options. */
-export type MessageAction<C, P> = Action<C, P, "deliver"> & {
-  /**
-   * The topics whose events and messages the action receives. Only `start` and `register` send
-   * them. An action without `parse` uses that of its typed topics.
-   */
-  topics?: readonly (string | Topic<P>)[];
-};
-
-/** The Try of a typed action, whose result is an R. */
-export type TryHandler<C, P, R> = (
-  db: C,
-  call: Call<P>,
-) => Promise<R | typeof PENDING | Pending<R> | Reserved<void extends R ? R | null : R>>;
-
-/** The handlers of a {@link sagaAction}, and its options. */
-export interface SagaHandlers<C, P, R> {
-  try: TryHandler<C, P, R>;
-  cancel: Handler<C, P>;
-  /** How long the coordinator waits for each call. */
-  callTimeoutMs?: number;
-  /** The rate at which the coordinators call the action. */
-  rateLimit?: RateLimit;
-}
-
-/** The handlers of a {@link tccAction}, and its options. */
-export interface TccHandlers<C, P, R> extends SagaHandlers<C, P, R> {
-  confirm: Handler<C, P>;
-}
-
-/** The handler of a {@link messageAction}, and its options. */
-export type MessageHandlers<C, P> = Omit<MessageAction<C, P>, "parse">;
-
-/** The handler of a typed local pivot, and its options. */
-export interface PivotAction<C, P, R> {
-  /** Checks the payload. A function must throw for an unknown field; with a schema, the library does. */
-  parse: Parser<P>;
-  try: TryHandler<C, NoInfer<P>, R>;
-  /**
-   * The statement that tests the database; by default an UPDATE of no row of the fence. One for your
-   * own table also notices a migration that has locked that table.
-   */
-  check?: string;
-  /** How long the coordinator waits for each call. */
-  callTimeoutMs?: number;
-  /** The rate at which the coordinators call the action. */
-  rateLimit?: RateLimit;
-}
-
-/** Adds actions whose handlers call another system; see `Participant.external`. */
-export interface ExternalActions {
-  /** Serves an action whose `try` reserves in the other system. */
-  tcc<P, R>(
-    action: TypedAction<"tcc", P, R>,
-    handlers: TccHandlers<Effect, NoInfer<P>, NoInfer<R>>,
-  ): void;
-  tcc<P>(name: string, action: Action<Effect, P, "try" | "confirm" | "cancel">): void;
-  /** Serves an action whose `try` has its effect at once, and whose `cancel` compensates it. */
-  saga<P, R>(
-    action: TypedAction<"saga", P, R>,
-    handlers: SagaHandlers<Effect, NoInfer<P>, NoInfer<R>>,
-  ): void;
-  saga<P>(name: string, action: Action<Effect, P, "try" | "cancel">): void;
-  /** Serves an action that passes messages or notices to the other system. */
-  message<P>(
-    action: TypedAction<"message", P, void>,
-    handlers: MessageHandlers<Effect, NoInfer<P>>,
-  ): void;
-  message<P>(name: string, action: MessageAction<Effect, P>): void;
-}
+import type { ActionKind, TypedAction } from "./typed.js";
 
 /** The functions for one operation of an action. @internal */
 export interface Route<C> {
@@ -264,48 +170,6 @@ export class Actions<C> {
     if (topics)
       declared.topics = topics.map((each) => (typeof each === "string" ? each : each.name));
   }
-}
-
-/**
- * Returns the call for the application, with the payload that the action's `parse` returns.
- * @internal
- */
-export async function parsed<T extends ArrivedCall>(
-  route: Route<any>,
-  request: CallRequest,
-  call: T,
-): Promise<T> {
-  try {
-    const payload = route.parse ? await route.parse(call.payload) : call.payload;
-    return { ...call, payload };
-  } catch (error) {
-    if (error instanceof Refuse) throw error;
-    const problem = `${(error as Error)?.message ?? error}`;
-    const reason = `invalid payload: ${new Secrets(request.documents).mask(problem)}`;
-    // Another release of a local pivot's service may be able to read the payload.
-    if (route.isLocalPivot && !givesUp(request)) throw new TypeError(reason, { cause: error });
-    // A retry would have the same payload, so this is a refusal.
-    throw new Refuse(reason, true);
-  }
-}
-
-/**
- * Returns the parsed call, and the JSON of the values that `parse` has generated for its branch.
- * @internal
- */
-export async function parsedWithGenerated<T extends ArrivedCall>(
-  route: Route<any>,
-  request: CallRequest,
-  call: T,
-): Promise<{ call: T; generated?: string }> {
-  if (!route.parse || (call.operation === "deliver" && !route.isExternal)) {
-    return { call: await parsed(route, request, call) };
-  }
-  const values = new GeneratedValues(call.payload);
-  const first = await parsed(route, request, call);
-  const again = async () =>
-    (await parsed(route, request, { ...call, ...request.takeInputs() })).payload;
-  return { call: first, generated: await values.find(first.payload, again) };
 }
 
 /** Returns the `parse` of a typed action, that of its handlers, or else that of its topics. */

@@ -1,9 +1,9 @@
 // Handlers that receive several calls. Each is also a plain handler, for a call that runs alone.
 
-import type { Handler, TryHandler } from "./actions.js";
 import { BatchAnswer, checkReturned, isPending, type PENDING, type Pending } from "./answers.js";
 import { Refuse, type Reserved } from "./answers.js";
 import type { Call, Key, Operation } from "./call.js";
+import type { Handler, TryHandler } from "./handlers.js";
 
 /** Returns the answer to a successful Try in a batch, with the result of a plain Try. */
 export function accepted(call: Key): BatchAnswer<void>;

@@ -11,7 +11,7 @@
 
 import { isDeepStrictEqual } from "node:util";
 
-import { type BatchRoute, parsed, parsedWithGenerated, type Route } from "./actions.js";
+import type { BatchRoute, Route } from "./actions.js";
 import { checkResultSize, checkReturned, isPending, Refuse } from "./answers.js";
 import { Reserved, valueOf } from "./answers.js";
 import { RECORD_SEPARATOR } from "./batch-request.js";
@@ -23,6 +23,7 @@ import { type Fence, NoCommit, type Session } from "./fence.js";
 import { countRollbacks, Interruptions } from "./interruptions.js";
 import { stringify, stringifyResult } from "./json.js";
 import type { Log } from "./log.js";
+import { parsed, parsedWithGenerated } from "./payloads.js";
 
 // A batch that publishes cannot commit, because the id of an event derives from its call. The calls
 // of its handler then run alone for this long.

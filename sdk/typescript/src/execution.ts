@@ -1,6 +1,6 @@
 // Runs a handler behind the fence.
 
-import { parsed, parsedWithGenerated, type Route } from "./actions.js";
+import type { Route } from "./actions.js";
 import { checkResultSize, checkReturned, isPending, Refuse, Reserved } from "./answers.js";
 import { ResultTooLarge, RetryLater, valueOf } from "./answers.js";
 import type { ArrivedCall, CallRequest, LockWait } from "./call.js";
@@ -15,6 +15,7 @@ import { refuseAsNoPivot, runOrGiveUp } from "./local-pivot.js";
 import { Locked } from "./lock-waits.js";
 import type { Log } from "./log.js";
 import { watchForLostRefusals } from "./lost-refusals.js";
+import { parsed, parsedWithGenerated } from "./payloads.js";
 import { isError } from "./realms.js";
 import { type Scope, scope } from "./run.js";
 

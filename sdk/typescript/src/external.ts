@@ -3,7 +3,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { parsedWithGenerated, type Route } from "./actions.js";
+import type { Route } from "./actions.js";
 import { checkResultSize, checkReturned, isPending, Refuse, Reserved, valueOf } from "./answers.js";
 import type { ArrivedCall, CallRequest, Effect } from "./call.js";
 import { Callbacks } from "./callbacks.js";
@@ -12,6 +12,7 @@ import { withGenerated } from "./generated.js";
 import { parse, stringify, stringifyResult } from "./json.js";
 import type { Log } from "./log.js";
 import { watchForLostRefusals } from "./lost-refusals.js";
+import { parsedWithGenerated } from "./payloads.js";
 import { type Scope, scope } from "./run.js";
 
 /** A run that trypact_intend_prefixed has permitted. */

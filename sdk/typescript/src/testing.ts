@@ -7,10 +7,10 @@ import http from "node:http";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
 
-import type { MessageHandlers, TryHandler } from "./actions.js";
 import { isPending } from "./answers.js";
 import type { Call, Effect, Operation } from "./call.js";
 import { coordinatorOf } from "./client.js";
+import type { MessageHandlers, TryHandler } from "./handlers.js";
 import { checkDuration } from "./options.js";
 import type { Participant } from "./participant.js";
 import { relayUrl } from "./relay-url.js";
