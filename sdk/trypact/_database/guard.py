@@ -50,7 +50,7 @@ from trypact._database.sql_text import (
     may_lock,
     may_write,
 )
-from trypact._database.stale_rows import RowChecks, StaleRows
+from trypact._database.stale_rows import Reruns, RowChecks, StaleRows
 from trypact.errors import FenceUnavailable, HandlerAnswer, ParticipantError, RetryLater
 
 logger = logging.getLogger("trypact.fence")
@@ -93,12 +93,16 @@ class SqlTransaction(SqlConnection):
 
     # ------------------------------------------------------------ handlers
 
-    def guard_handler[ResultT](self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
+    def guard_handler[ResultT](
+        self, handler: Callable[[Any], ResultT], subject: str, reruns: Reruns | None = None
+    ) -> ResultT:
         """Run a handler with the connection, and check that the transaction is intact afterwards.
 
         Args:
             handler: writes on the connection.
             subject: names the handler in error messages.
+            reruns: for a handler that can run again. Its ORM's writes are then compared with the
+                rows that it has loaded, and a stale row raises StaleRows.
 
         Raises the handler's exceptions. Raises ParticipantError if the handler has tried to end the
         transaction, has hidden an error that aborted it, has written on another connection, or has
@@ -112,6 +116,8 @@ class SqlTransaction(SqlConnection):
         self.driver.before_handler(self)
         try:
             with running_handler(self), self.driver.watched(self), self._watched():
+                if reruns and self.backend.has_server and not self.row_checks:
+                    self.row_checks = RowChecks(self, reruns)
                 result = handler(self.handle)
         except Exception as error:
             # A handler may catch the guard's error about another connection, and refuse. The

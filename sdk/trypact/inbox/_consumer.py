@@ -20,6 +20,7 @@ from trypact._database.errors import (
     is_shard_outage,
     lock_as_outage,
 )
+from trypact._database.retries import Retries
 from trypact._database.stale_rows import Reruns
 from trypact._database.time_limits import time_limits
 from trypact._diagnostics.masked_errors import masked
@@ -369,11 +370,9 @@ class Consumer:
     async def _process(self, message: Message, source: str) -> BaseException | None:
         """Run the handler and commit. Return an error that only looks like an outage or a stop."""
         subject = f"the handler of {message.topic}"
-        reruns = Reruns()
-        handler = reruns.checked(partial(self._handler, message))
-        work = partial(self._take_and_commit, message, source, handler, subject)
+        attempt = partial(self._take_and_commit, message, source, subject, Reruns())
         try:
-            return await self._call_despite_shard_outages(partial(reruns.until_fresh, work))
+            return await self._call_despite_shard_outages(lambda: Retries().run(attempt))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
@@ -392,8 +391,9 @@ class Consumer:
             await asyncio.sleep(OUTAGE_DELAY_S)
 
     def _take_and_commit(
-        self, message: Message, source: str, handler: Callable[[Connection], object], subject: str
+        self, message: Message, source: str, subject: str, reruns: Reruns
     ) -> Exception | None:
+        handler = partial(self._handler, message)
         deadline, is_new = time.monotonic() + self._limits.deadline_ms / 1_000, False
         try:
             with (
@@ -410,7 +410,7 @@ class Consumer:
                         is_new = self._inbox.take(transaction.handle, message, _source=source)
                 try:
                     if is_new:
-                        reject_false(transaction.guard_handler(handler, subject), subject)
+                        reject_false(transaction.guard_handler(handler, subject, reruns), subject)
                 except Exception as error:
                     if transaction.handle.invalidated or not is_outage(error):
                         raise

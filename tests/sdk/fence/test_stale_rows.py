@@ -19,10 +19,10 @@ from django.db.models import FETCH_PEERS
 from sqlalchemy.orm import Session
 from trypact._call import Ok
 from trypact._database import stale_rows
+from trypact._database.retries import RUNS_MAX
 from trypact._database.row_reader import RowReader
 from trypact._database.running_handler import running_transaction
 from trypact._database.sql_text import locks_result
-from trypact._database.stale_rows import RUNS_MAX
 from trypact._enums import Operation
 from trypact._participant.completion import _Pending
 from trypact.fence._rules import RUN_INDIVIDUALLY
