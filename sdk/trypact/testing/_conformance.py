@@ -10,7 +10,7 @@ from trypact._coordinator import run_conformance
 from trypact._enums import Kind, Operation
 from trypact._participant.participant import Participant
 from trypact._shared.testing.calls import Call
-from trypact._shared.testing.conformance import ActionUnderTest
+from trypact._shared.testing.conformance import REQUEST_TIMEOUT_S, ActionUnderTest
 from trypact._shared.testing.report import NotConformant, Report
 from trypact.errors import InvalidRequest, Refuse
 from trypact.payload import encode
@@ -33,7 +33,7 @@ async def conformance(
     shared_results: Mapping[str, Any] | None = None,
     probe: Callable[[], Any] | None = None,
     waive: Collection[str] = (),
-    request_timeout: float = 10.0,
+    request_timeout: float = REQUEST_TIMEOUT_S,
 ) -> Report:
     """Run all cases for one action of a participant in this process, for each of its kinds.
 

@@ -19,7 +19,7 @@ from trypact.v1.transaction_pb2 import Answer
 logger = logging.getLogger("trypact.testing")
 
 # Real seconds that running handlers have to return when the participant is closed.
-SHUTDOWN_GRACE_S = 5.0
+SHUTDOWN_TIMEOUT_S = 5.0
 
 
 class InProcessParticipant:
@@ -80,7 +80,7 @@ class InProcessParticipant:
         """Return the response to a request that runs no handler, such as an `InspectRequest`."""
         return await self._fence_service.answer(request)
 
-    async def close(self, grace: float = SHUTDOWN_GRACE_S) -> None:
+    async def close(self, grace: float = SHUTDOWN_TIMEOUT_S) -> None:
         """Wait for running handlers. A thread that does not return is abandoned."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace):

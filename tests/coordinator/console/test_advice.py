@@ -38,7 +38,7 @@ async def stalled_journal(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(writer, "_elapsed", lambda: now[0])
     beginning = asyncio.create_task(harness.begin("unwritten"))
     await until(lambda: writer._writing_since is not None)
-    now[0] = group_commit.STALL_SECONDS
+    now[0] = group_commit.STALL_TIMEOUT_S
     try:
         with monkeypatch.context() as patched:
             # `run` would wait for the journal.

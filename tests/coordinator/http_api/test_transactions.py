@@ -373,8 +373,8 @@ async def test_outcome_is_unknown_while_the_journal_hangs(
 ) -> None:
     gate = hold_journal(harness, monkeypatch)
     with monkeypatch.context() as patch:
-        patch.setattr(exchange, "WAIT_SECONDS", 0.05)
-        patch.setattr(exchange, "STATE_SECONDS", 0.05)
+        patch.setattr(exchange, "WAIT_TIMEOUT_S", 0.05)
+        patch.setattr(exchange, "STATE_TIMEOUT_S", 0.05)
         responses = await asyncio.gather(
             http.put("1", json=ORDER),
             http.put("2", json={"name": "order"}),

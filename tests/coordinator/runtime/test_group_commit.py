@@ -17,7 +17,7 @@ from trypact_coordinator.ports import AppendResult, Write, WriteStatus
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import RuntimeStats
-from trypact_coordinator.runtime.transactions.group_commit import STALL_SECONDS, GroupCommit
+from trypact_coordinator.runtime.transactions.group_commit import STALL_TIMEOUT_S, GroupCommit
 
 from tests.support.virtual_loop import StandaloneLoop
 
@@ -141,8 +141,8 @@ async def test_stalled_journal_is_reported_with_its_error() -> None:
     writing = asyncio.create_task(results(writer, record("x")))
     await journal.called.wait()
     assert writer.stalled_for() is None
-    now[0] += STALL_SECONDS
-    assert writer.stalled_for() == (STALL_SECONDS, "it is locked")
+    now[0] += STALL_TIMEOUT_S
+    assert writer.stalled_for() == (STALL_TIMEOUT_S, "it is locked")
     journal.failure = None
     assert await writing == [WriteStatus.APPLIED]
     assert writer.stalled_for() is None

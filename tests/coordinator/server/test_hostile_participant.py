@@ -324,7 +324,7 @@ async def test_participant_warns_unless_the_ping_arrives(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setenv("TRYPACT_TOKEN", attacker.token)
-    monkeypatch.setattr(registration, "PING_WAIT_S", 3600)
+    monkeypatch.setattr(registration, "PING_TIMEOUT_S", 3600)
     sms = participant_with_try("sms", print, attacker.folder)
     coordinator = attacker.harness.coordinator
     advertise = None if is_reachable else free_address()

@@ -212,7 +212,7 @@ async def test_explanation_reports_journal_that_accepts_no_writes(
     while not harness.coordinator._load.records_in_flight:  # noqa: ASYNC110 - what is waited for has no event
         await asyncio.sleep(0)
     assert "journal" not in await explanation()
-    now[0] = group_commit.STALL_SECONDS
+    now[0] = group_commit.STALL_TIMEOUT_S
     assert "The journal has accepted no writes for" in await explanation()
     gate.set()
     await beginning

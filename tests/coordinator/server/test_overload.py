@@ -260,7 +260,7 @@ async def test_search_is_rejected_while_too_many_are_running(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Searches would delay transactions, because they share the event loop."""
-    monkeypatch.setattr(admin_service, "SEARCH_WAIT_S", 0.01)
+    monkeypatch.setattr(admin_service, "SEARCH_START_TIMEOUT_S", 0.01)
     journal_is_open, running = asyncio.Event(), asyncio.Semaphore(0)
     journal = harness.coordinator._journal
     find = journal.find

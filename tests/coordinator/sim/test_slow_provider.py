@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
 # Above the call timeout of 5 s.
 SLOW_S = 6
-STALL_S = 20
+STALL_TIMEOUT_S = 20
 
 
 class Provider:
@@ -73,7 +73,7 @@ def test_only_slow_calls_are_late_from_a_cold_start(
 def test_former_rate_returns_within_15_s_after_a_stall(
     stall: str, mean_s: float, stalls_at: float
 ) -> None:
-    provider, ends_at = Provider(mean_s, 0.02), stalls_at + STALL_S
+    provider, ends_at = Provider(mean_s, 0.02), stalls_at + STALL_TIMEOUT_S
     workers, running = asyncio.Semaphore(round(8 + 20 * mean_s)), set[str]()
 
     async def waits(call: Call) -> Answer:
@@ -120,7 +120,7 @@ def test_former_rate_returns_within_15_s_after_repeated_stalls(mean_s: float) ->
     provider, payments = Provider(mean_s, 0.02), Arrivals("pay", PAY, 15)
 
     async def answer(call: Call) -> Answer:
-        has_stalled = now() < 90 and now() % 30 >= 30 - STALL_S
+        has_stalled = now() < 90 and now() % 30 >= 30 - STALL_TIMEOUT_S
         return await hangs() if has_stalled else await provider(call)
 
     offer(answer, [payments], 115)

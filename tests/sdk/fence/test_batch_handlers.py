@@ -97,7 +97,7 @@ def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_c
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     # Both tenants have the same row, so the second batch must not start beside a slow first one.
-    monkeypatch.setattr("trypact._participant.calls.scheduler.STALL_S", LONG_S)
+    monkeypatch.setattr("trypact._participant.calls.scheduler.STALL_TIMEOUT_S", LONG_S)
     create(inventory, 20)
     fences = dict.fromkeys(("north", "south"), inventory.fence)
     participant = Participant("inventory", fence=fences, database=lambda call: None, workers=1)

@@ -36,7 +36,7 @@ READS = 8
 
 
 @pytest.fixture(autouse=True)
-def id_is_always_outdated(monkeypatch: pytest.MonkeyPatch) -> None:
+def id_is_always_outdated(monkeypatch: pytest.MonkeyPatch, no_timed_queries: None) -> None:
     monkeypatch.setattr("trypact._participant.calls.runner.ID_AGE_MAX_S", 0)
 
 

@@ -115,6 +115,7 @@ def test_first_statement_begins_its_transaction_and_keeps_its_values(
 
 
 @pytest.mark.parametrize(("handle", "round_trips"), [(sa.Connection, 3), (Session, 4)])
+@pytest.mark.usefixtures("no_timed_queries")
 def test_handler_needs_few_round_trips_and_no_planning_after_a_refusal(
     postgres_engine: Any, tmp_path: Path, handle: type, round_trips: int
 ) -> None:

@@ -59,7 +59,7 @@ class Gauges:
 
 @pytest.fixture(autouse=True)
 def long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gauge_query, "WAIT_S", SECONDS_MAX)
+    monkeypatch.setattr(gauge_query, "QUERY_TIMEOUT_S", SECONDS_MAX)
 
 
 @pytest.fixture(params=["sync", "async"])
@@ -154,7 +154,7 @@ async def test_gauges_are_absent_while_their_table_cannot_be_read(
 def test_gauge_has_one_query_and_does_not_wait_for_it_when_the_database_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gauge_query, "WAIT_S", 0.01)
+    monkeypatch.setattr(gauge_query, "QUERY_TIMEOUT_S", 0.01)
     responds, queries = threading.Event(), []
 
     def hang(connection: Connection) -> float:

@@ -229,7 +229,7 @@ async def test_rejected_copy_is_never_dead_but_reported_and_can_be_skipped_by_it
 async def test_event_without_a_subscriber_is_skipped_reported_and_can_be_resent(
     world: World, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gauge_query, "WAIT_S", SECONDS_MAX)
+    monkeypatch.setattr(gauge_query, "QUERY_TIMEOUT_S", SECONDS_MAX)
     shop, reader = world.shop, InMemoryMetricReader()
     provider = MeterProvider([reader], shutdown_on_exit=False)
     observe_messages({"orders": (shop.engine, shop.outbox)}, provider)

@@ -123,7 +123,7 @@ async def test_call_key_is_the_same_after_a_restart_of_the_coordinator(
 async def test_participant_is_unavailable_before_its_registration(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(call_key, "REGISTRATION_WAIT_S", 0.01)
+    monkeypatch.setattr(call_key, "REGISTRATION_TIMEOUT_S", 0.01)
     await world.stop()
     async with world.bank.participant.serve(coordinator=world.endpoint, grace=0.1) as server:
         with pytest.raises(grpc.aio.AioRpcError) as rejected:

@@ -210,7 +210,7 @@ async def test_scheduler_runs_rejected_batch_calls_individually(
 async def test_scheduler_starts_next_batch_after_a_slow_one_times_out(
     participant: FakeParticipant, submit: Submit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler_module, "BATCH_WAIT_MAX_S", 0.0)
+    monkeypatch.setattr(scheduler_module, "BATCH_WAIT_TIMEOUT_S", 0.0)
     slow = submit("hold")
     await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
 

@@ -310,7 +310,7 @@ async def test_guide_serves_tenants_on_few_connections_and_restores_one(
     tmp_path: Path, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch, tenants: int
 ) -> None:
     # On a busy machine, a healthy database could count as stalled.
-    monkeypatch.setattr("trypact._participant.calls.scheduler.STALL_S", SECONDS_MAX)
+    monkeypatch.setattr("trypact._participant.calls.scheduler.STALL_TIMEOUT_S", SECONDS_MAX)
     guide: dict[str, Any] = {}
     exec(files(sections("docs/how-to/multi-tenancy.md")["Database routing"])["bank.py"], guide)
     guide["idle_limit"] = IdleLimit(engines=2)

@@ -309,7 +309,7 @@ async def test_environment_closes_when_a_handler_thread_hangs(
     warehouse: Warehouse, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(virtual_time, "HANDLER_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(environment, "SHUTDOWN_GRACE_S", 0.05)
+    monkeypatch.setattr(environment, "SHUTDOWN_TIMEOUT_S", 0.05)
     release = threading.Event()
     warehouse.participant.message("hang")(lambda call, connection: release.wait())
 

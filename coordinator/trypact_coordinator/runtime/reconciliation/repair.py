@@ -58,7 +58,7 @@ from trypact_coordinator.runtime.transactions.driver import Driver
 from trypact_coordinator.runtime.transactions.wait_conditions import exists
 
 # A hung participant must not use up the timeout of the operator's command, 10 s by default.
-_INSPECT_BEFORE_DECISION_MS = 2_000
+_INSPECT_TIMEOUT_MS = 2_000
 # A request starts no further replay after this time, so that slow handlers cause no timeout.
 _PAGE_TIME_US = 5 * SECOND
 # A RETRY with this delay is not transient, because it outlasts the attempts of the command.
@@ -212,7 +212,7 @@ class Repairer:
         """
         tx = await self._load(await self._driver.wait(xid, exists))
         if tx.is_in_doubt:
-            reading = await self._fences.read([tx], timeout_ms=_INSPECT_BEFORE_DECISION_MS)
+            reading = await self._fences.read([tx], timeout_ms=_INSPECT_TIMEOUT_MS)
             await self._apply(tx, reading)
 
     async def close_row(self, xid: str, command: SkipCommand) -> SkippedRow:

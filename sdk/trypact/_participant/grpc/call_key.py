@@ -19,7 +19,7 @@ RpcContext = ServicerContext[Message, Message]
 
 # The coordinator may call an instance before it has received the response to its registration.
 # Such calls wait for this time.
-REGISTRATION_WAIT_S = 1.0
+REGISTRATION_TIMEOUT_S = 1.0
 
 _NOT_REGISTERED = "the participant is not registered with its coordinator"
 _WRONG_KEY = (
@@ -68,10 +68,10 @@ class CallKey:
         return presented
 
     async def _wait_until_known(self) -> bool:
-        """Return whether the key has been received, after `REGISTRATION_WAIT_S` at the latest."""
+        """Return whether the key is known, after `REGISTRATION_TIMEOUT_S` at the latest."""
         if not self._is_known.is_set():
             with suppress(TimeoutError):
-                async with asyncio.timeout(REGISTRATION_WAIT_S):
+                async with asyncio.timeout(REGISTRATION_TIMEOUT_S):
                     await self._is_known.wait()
         return self._is_known.is_set()
 

@@ -8,6 +8,8 @@ from typing import Any, Protocol
 from trypact._shared.testing.calls import Call
 from trypact.v1.transaction_pb2 import Answer
 
+REQUEST_TIMEOUT_S = 10.0
+
 type Restart = Callable[[], Awaitable[None]]
 
 
@@ -35,7 +37,7 @@ class ActionUnderTest:
     # Whether a payload fits the request type, which is known only in the participant's process.
     fits_request: Callable[[bytes], bool] = lambda payload: True
     # Seconds within which a call must succeed or be refused, retries included.
-    request_timeout: float = 10.0
+    request_timeout: float = REQUEST_TIMEOUT_S
     # The metadata of each call, and its results of earlier steps.
     metadata: Mapping[str, str] = field(default_factory=dict)
     shared_results: Mapping[str, bytes] = field(default_factory=dict)
