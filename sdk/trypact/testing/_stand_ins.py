@@ -126,7 +126,7 @@ def kinds_of(stand_ins: Iterable[StandIn[Any]]) -> dict[str, list[Kind]]:
 def participants_of(stand_ins: Iterable[StandIn[Any]]) -> Iterator[list[Participant[Any]]]:
     """Provide a participant for each name of the stand-ins, with its fence in a temporary file."""
     with requires_extra("StandIn", "sqlalchemy"):
-        from trypact.fence import SqlAlchemyFence, sqlite_engine
+        from trypact.fence import SqlAlchemyFence, sqlite_engine  # noqa: PLC0415
 
     participants: dict[str, Participant[Any]] = {}
     with TemporaryDirectory(prefix="trypact-") as folder, ExitStack() as engines:
