@@ -45,8 +45,6 @@ _SHARD_OUTAGE = re.compile(
     r"|shard is missing after|buffer (is )?full|enforce denied tables|not allowed in state"
     r"|(wrong|invalid) tablet type|code = Unavailable|VT(09032|1400\d|15001)"
 )
-# Vitess begins the errors of a tablet with its shard.
-_FROM_SHARD = re.compile(r"target: \S+\.primary: ")
 _SERVER_GONE = frozenset({_SHUTDOWN, 2002, 2003})
 _NOWAIT = re.compile(r"\bNOWAIT\b", re.IGNORECASE)
 # Unique, check and exclusion constraints.
@@ -197,12 +195,6 @@ def is_outage(error: Exception) -> bool:
         return True
     # Behind Vitess, a shard can be gone although the connection works, so the code is checked too.
     return is_read_only(error) or _has_code(error, _SERVER_GONE)
-
-
-def is_shard_outage(error: Exception) -> bool:
-    """Whether Vitess has reported the outage of a shard, during which the others may work."""
-    text = str(_original(error)) if is_outage(error) else ""
-    return bool(_SHARD_OUTAGE.search(text) or _FROM_SHARD.search(text))
 
 
 def causes(error: BaseException) -> Iterator[Exception]:

@@ -35,6 +35,7 @@ from trypact._database.after_transaction import masked_in_transaction
 from trypact._database.compiled import Schemas
 from trypact._database.connection import Driver, SqlConnection
 from trypact._database.dialects.postgresql import is_aborted
+from trypact._database.dialects.vitess import CHECK_SHARDS
 from trypact._database.errors import (
     NO_CURSOR,
     ErrorClass,
@@ -249,6 +250,8 @@ class SqlTransaction(SqlConnection):
         if is_aborted(self.driver_connection):
             raise ParticipantError(f"{COMMIT_HOOK} {HID_DATABASE_ERROR}")
         try:
+            if self.is_vitess:
+                self.send(CHECK_SHARDS)
             self._before_end("commit")
             self._commit()
         except Exception as error:

@@ -13,13 +13,7 @@ from sqlalchemy import Connection
 
 from trypact._call import reject_false
 from trypact._database.after_transaction import running_callbacks
-from trypact._database.errors import (
-    UnsupportedDatabase,
-    driver_message,
-    is_outage,
-    is_shard_outage,
-    lock_as_outage,
-)
+from trypact._database.errors import UnsupportedDatabase, driver_message, is_outage, lock_as_outage
 from trypact._database.retries import Retries
 from trypact._database.stale_rows import Reruns
 from trypact._database.time_limits import time_limits
@@ -176,7 +170,7 @@ class Consumer:
         stored and acknowledged; after `Inbox.retry`, a later call for its topic handles it too.
 
         If the broker may soon drop the message, the call waits until the database is available, and
-        stores a copy that later calls retry in the same way. On Vitess, it also waits for a shard.
+        stores a copy that later calls retry in the same way.
         """
         if delivery.may_be_dropped:
             is_done: bool | None = await self._handle_despite_outages(delivery, "")
@@ -372,23 +366,12 @@ class Consumer:
         subject = f"the handler of {message.topic}"
         attempt = partial(self._take_and_commit, message, source, subject, Reruns())
         try:
-            return await self._call_despite_shard_outages(lambda: Retries().run(attempt))
+            return await self._database.call(lambda: Retries().run(attempt))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
             # The handler has awaited something that was cancelled.
             return error
-
-    async def _call_despite_shard_outages[ResultT](self, work: Callable[[], ResultT]) -> ResultT:
-        """Retry within one attempt, because the inbox's shard would count each further attempt."""
-        while True:
-            try:
-                return await self._database.call(work)
-            except Exception as error:
-                if not is_shard_outage(error):
-                    raise
-                self._outage_log.warn("inbox database error", driver_message(error))
-            await asyncio.sleep(OUTAGE_DELAY_S)
 
     def _take_and_commit(
         self, message: Message, source: str, subject: str, reruns: Reruns
@@ -413,8 +396,6 @@ class Consumer:
                         reject_false(transaction.guard_handler(handler, subject, reruns), subject)
                 except Exception as error:
                     if transaction.handle.invalidated or not is_outage(error):
-                        raise
-                    if is_shard_outage(error) and transaction.is_vitess:
                         raise
                     # The outage is of another database, which other messages may not need.
                     return error

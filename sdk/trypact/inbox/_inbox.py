@@ -131,7 +131,9 @@ class Inbox:
         Raises WrongTable if another table has its name, or if it has rows of 0.9.0 that
         `trypact.fence.convert_tables` must convert first. On SQLite, this method converts them.
         """
-        library_of(connection).create_table(connection, self.table)
+        library = library_of(connection)
+        library.create_table(connection, self.table)
+        library.require_unsharded(connection, self.table)
 
     def take(self, connection: Any, message: Message, *, _source: str = "") -> bool:
         """Mark a message as DONE, and return whether the caller must now apply its effects.
@@ -234,7 +236,6 @@ class Inbox:
             connection: a connection with an open transaction.
             ids: the ids of dead or failed messages. By default, all dead messages are reset.
         """
-        library_of(connection).make_commit_atomic(connection)
         values: dict[str, Any] = {"key_group": self.group, "now": self._now()}
         if ids is None:
             return connection.execute(self._sql.retry_all, values).rowcount
@@ -245,7 +246,6 @@ class Inbox:
 
         This deletes their payloads, and unblocks their keys.
         """
-        library_of(connection).make_commit_atomic(connection)
         values = {"key_group": self.group, "now": self._now(), "ids": list(ids)}
         count = connection.execute(self._sql.skip, values).rowcount
         self.stored.unblock_all(connection)

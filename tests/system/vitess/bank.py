@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import json
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,25 +13,42 @@ from typing import Any, NamedTuple
 import pymysql
 import trypact
 from django.db import connections, transaction
-from sqlalchemy import MetaData, NullPool, create_engine, make_url
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 from trypact._call import PENDING, IncomingCall, Ok
 from trypact._enums import Kind, Operation
-from trypact.fence import AsyncSqlAlchemyFence, DjangoFence, SqlAlchemyFence
-from trypact.inbox import Consumer, Delivery, Inbox
+from trypact.fence import AsyncSqlAlchemyFence, DjangoFence, SqlAlchemyFence, fence_table
+from trypact.inbox import Consumer, Delivery, Inbox, inbox_table
 from trypact.outbox import Message, Outbox, outbox_table
 
-from tests.support.calls import BatchCall, BatchHandler, answer_one, on_worker, run_batch, run_call
+from tests.support.calls import (
+    BatchCall,
+    BatchHandler,
+    answer_one,
+    on_worker,
+    run_batch,
+    run_call,
+    run_effect,
+)
 from tests.support.databases import execute
 from tests.support.django_stock import add_database
-from tests.support.servers.vitess import Shard, VitessCluster, sharded_by_hash
+from tests.support.servers.vitess import (
+    ONE_SHARD,
+    TWO_SHARDS,
+    Shard,
+    VitessCluster,
+    sharded_by_hash,
+)
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.world import World
 
 DRIVERS = ("pymysql", "asyncmy", "django")
-# The unsharded keyspace of the outbox.
-EVENTS = "events"
-_ACCOUNTS = "CREATE TABLE accounts (id VARCHAR(32) PRIMARY KEY, cents BIGINT, debited_by CHAR(32))"
+# The keyspace of the accounts and the fence, and the unsharded one of the outbox and the inbox.
+SHARDED, EVENTS = "bank", "events"
+_ACCOUNTS = "CREATE TABLE {} (id CHAR(32) KEY, number CHAR(32) UNIQUE, cents INT, payer CHAR(32))"
+_NUMBERS = "CREATE TABLE numbers (number CHAR(32) PRIMARY KEY, keyspace_id VARBINARY(8))"
+_LOOKUP = {"table": f"{EVENTS}.numbers", "from": "number", "to": "keyspace_id"}
+SINGLE_MODE = {"init_command": "SET transaction_mode = 'single'"}
 _numbers = itertools.count(1)
 
 # Writes the application's rows on a sync connection of SQLAlchemy or Django.
@@ -40,67 +58,117 @@ type Write = Callable[[Any], object]
 @dataclass
 class Bill:
     id: str
+    payer: str
+
+
+class Account(NamedTuple):
+    """A row with 500 cents, which a debit finds by `column`."""
+
+    table: str
+    id: str
+    shard: Shard
+    column: str = "id"
+
+    def debit(self, connection: Any) -> None:
+        where = f"{self.column} = '{self.id}'"
+        execute(connection, f"UPDATE {self.table} SET cents = cents - 500 WHERE {where}")
+
+
+def vschema(**columns: str) -> dict[str, Any]:
+    """Return the bank's VSchema, in which cards are also found through a lookup vindex."""
+    tables = {"accounts": "id", "cards": "id", "trypact_fence": "shard_by_id"}
+    schema = sharded_by_hash(**tables | columns)
+    schema["vindexes"]["numbers"] = {"type": "lookup_unique", "params": _LOOKUP, "owner": "cards"}
+    schema["tables"]["cards"]["column_vindexes"].append({"column": "number", "name": "numbers"})
+    return schema
 
 
 class Bank:
-    """A keyspace whose accounts, fence and inbox are divided among its shards by one hash."""
+    """A cluster with an unsharded keyspace, to which `add_shards` adds one with two shards."""
 
-    def __init__(self, cluster: VitessCluster, shards: list[Shard]) -> None:
-        self.cluster, self.shards = cluster, shards
-        self.keyspace = shards[0].keyspace
-        self.url = make_url(cluster.url(self.keyspace))
-        tables = sharded_by_hash(accounts="id", trypact_fence="xid", trypact_inbox="message_id")
-        cluster.set_vschema(self.keyspace, tables)
-        cluster.wait_for(*shards)
-        self.sql(_ACCOUNTS)
-        engine = create_engine(self.url.set(drivername="mysql+pymysql"), poolclass=NullPool)
-        SqlAlchemyFence(engine).create_tables()
-        with engine.begin() as connection:
+    def __init__(self, cluster: VitessCluster) -> None:
+        self.cluster = cluster
+        self.url = make_url(cluster.url(SHARDED))
+        (self.unsharded,) = cluster.add_shards(EVENTS, ONE_SHARD, semi_sync=False)
+        self.shards: list[Shard] = []
+        cluster.wait_for(self.unsharded)
+        cluster.execute(EVENTS, _ACCOUNTS.format("accounts"), _NUMBERS)
+        with self.engine(EVENTS).begin() as connection:
+            Outbox().create_tables(connection)
             Inbox("bank").create_tables(connection)
-        wait_until(partial(self.name_on, shards[0]), ignoring=(pymysql.Error,))
+
+    def add_shards(self, *, semi_sync: bool) -> None:
+        self.shards = self.cluster.add_shards(SHARDED, TWO_SHARDS, semi_sync=semi_sync)
+        self.cluster.set_vschema(SHARDED, vschema())
+        self.cluster.wait_for(*self.shards)
+        self.cluster.execute(SHARDED, *map(_ACCOUNTS.format, ("accounts", "cards")))
+        sharded_fence(self.engine()).create_tables()
+        wait_until(partial(self.name_on, self.shards[0]), ignoring=(pymysql.Error,))
+
+    def engine(self, keyspace: str = SHARDED, **options: str) -> Engine:
+        url = self.url.set(drivername="mysql+pymysql", database=keyspace, query=options)
+        return create_engine(url, poolclass=NullPool)
 
     def sql(self, statement: str) -> list[tuple[Any, ...]]:
-        return self.cluster.execute(self.keyspace, statement)
+        return self.cluster.execute(SHARDED, statement)
 
     def name_on(self, shard: Shard) -> str:
-        """Return a new name that belongs to a shard, as an account, an xid or a message id."""
+        """Return a new name that belongs to a shard, as an account or an xid."""
         while True:
             name = f"name-{next(_numbers)}"
             ((found,),) = self.sql(f"SELECT shard FROM xxhash WHERE id = '{name}'")
-            if found == shard.name.encode():
+            if found == shard.name.encode() or shard is self.unsharded:
                 return name
 
-    def open_account(self, shard: Shard) -> str:
-        account = self.name_on(shard)
-        self.sql(f"INSERT INTO accounts (id, cents) VALUES ('{account}', 500)")
-        return account
+    def open_account(self, shard: Shard, table: str = "accounts") -> Account:
+        name, column = self.name_on(shard), "number" if table == "cards" else "id"
+        table = f"{shard.keyspace}.{table}"
+        self.sql(f"INSERT INTO {table} (id, number, cents) VALUES ('{name}', '{name}', 500)")
+        return Account(table, name, shard, column)
 
-    def is_debited(self, account: str) -> bool:
-        return self.sql(f"SELECT cents FROM accounts WHERE id = '{account}' FOR UPDATE") == [(0,)]
+    def cents(self, account: Account) -> int:
+        return self.sql(f"SELECT cents FROM {account.table} WHERE id = '{account.id}'")[0][0]
 
 
-def debit(account: str, connection: Any) -> None:
-    execute(connection, f"UPDATE accounts SET cents = cents - 500 WHERE id = '{account}'")
+def sharded_fence(engine: Engine) -> SqlAlchemyFence:
+    return SqlAlchemyFence(engine, table=fence_table(MetaData(), shard_by="id"))
 
 
 class Service:
-    """The bank's service with one driver. Each method commits the row `name` and runs `write`."""
+    """The bank's service with one driver. Each method commits the row `name` and runs `write`.
 
-    def __init__(self, bank: Bank, driver: str) -> None:
-        self.driver = driver
+    Args:
+        key: the shard key of its calls.
+        options: those of its connections.
+    """
+
+    def __init__(
+        self, bank: Bank, driver: str, key: str, options: dict[str, str] = SINGLE_MODE
+    ) -> None:
+        self.driver, self.key = driver, key
         self.outbox = Outbox(table=outbox_table(MetaData(schema=EVENTS)))
-        self.inbox = Inbox("bank")
+        self.inbox = Inbox("bank", table=inbox_table(MetaData(schema=EVENTS)), attempts_max=2)
+        url = bank.url.set(drivername=f"mysql+{driver}", query=options)
         if driver == "django":
             self.alias = add_database(bank.url)
-            self.fence = DjangoFence(self.alias)
+            connections.databases[self.alias].setdefault("OPTIONS", {}).update(options)
+            self.fence = DjangoFence(self.alias, shard_by="id")
         elif driver == "pymysql":
-            self.engine = create_engine(bank.url.set(drivername="mysql+pymysql"))
-            self.fence = SqlAlchemyFence(self.engine)
+            self.engine = create_engine(url)
+            self.fence = sharded_fence(self.engine)
         else:
             # A connection belongs to one event loop.
-            url = bank.url.set(drivername="mysql+asyncmy")
             self.engine = create_async_engine(url, poolclass=NullPool)
-            self.fence = AsyncSqlAlchemyFence(self.engine)
+            table = fence_table(MetaData(), shard_by="id")
+            self.fence = AsyncSqlAlchemyFence(self.engine, table=table)
+
+    def call_of(
+        self, xid: str, operation: Operation = Operation.TRY, branch_id: str = "b"
+    ) -> IncomingCall:
+        payload = json.dumps({"id": self.key}).encode()
+        return IncomingCall(
+            xid, branch_id, "bank.pay", Kind.SAGA, operation, timeout_ms=60_000, payload=payload
+        )
 
     def close(self) -> None:
         if self.driver == "django":
@@ -112,10 +180,12 @@ class Service:
     # ------------------------------------------------------------ trypact's transactions
 
     def call(self, name: str, write: Write) -> None:
-        run_call(self.fence, try_of(name), lambda connection, _: write(connection) or b"")
+        run_call(self.fence, self.call_of(name), lambda connection, _: write(connection) or b"")
 
     def batch(self, name: str, write: Write) -> None:
-        calls = [BatchCall(try_of(name, branch_id), None) for branch_id in ("a", "b")]
+        calls = [
+            BatchCall(self.call_of(name, branch_id=branch_id), None) for branch_id in ("a", "b")
+        ]
         results = self.run_batch(calls, lambda _, connection: write(connection) or [b""] * 2)
         if not all(isinstance(each, Ok) for each in results):
             raise RuntimeError(f"the batch has failed: {results}")
@@ -129,7 +199,7 @@ class Service:
 
         async def place(client: trypact.Client) -> None:
             function = write_async if self.fence.is_async else lambda tx, db: write(db)
-            await client.execute("order", [], xid=name, store=function)
+            await client.execute("order", [], xid=name, store=function, metadata={"id": self.key})
 
         async def run(folder: Path) -> None:
             world, participant = World(folder), trypact.Participant("shop", fence=self.fence)
@@ -149,6 +219,10 @@ class Service:
         with tempfile.TemporaryDirectory() as folder:
             asyncio.run(run(Path(folder)))
 
+    def completer(self, name: str, write: Write) -> None:
+        run_call(self.fence, self.call_of(name), lambda *_: PENDING)
+        on_worker(self.fence, run_effect, self.fence, name, "b", "try", lambda db: write(db) or b"")
+
     def consumer(self, name: str, write: Write) -> None:
         async def write_async(message: Message, connection: Any) -> None:
             await connection.run_sync(write)
@@ -164,7 +238,7 @@ class Service:
     # ------------------------------------------------------------ the application's transactions
 
     def complete(self, name: str, write: Write) -> None:
-        run_call(self.fence, try_of(name), lambda *_: PENDING)
+        run_call(self.fence, self.call_of(name), lambda *_: PENDING)
         complete = partial(SqlAlchemyFence.complete, self.fence)
         self.in_transaction(lambda db: complete(db, name, "b", "try"), write)
 
@@ -197,20 +271,17 @@ class Service:
         else:
             asyncio.run(run_async())
 
-    def statement(self, name: str, account: str) -> Any:
+    def statement(self, name: str, account: Account) -> Any:
         """Commit the row `name` with a statement handler that debits an account."""
         participant = trypact.Participant("bank", fence=self.fence)
-        sql = "UPDATE accounts SET cents = 0, debited_by = :id WHERE id = :id"
-        take = trypact.statement(sql, refuse="unknown")
-        give = trypact.statement("UPDATE accounts SET cents = 500 WHERE id = :id")
+        table = account.table.removeprefix(f"{SHARDED}.")
+        update = f"UPDATE {table} SET cents = {{}}, payer = :payer WHERE {account.column} = :payer"
+        take = trypact.statement(update.format(0), refuse="unknown")
+        give = trypact.statement(update.format(500))
         participant.saga("pay", request=Bill)(type("Pay", (), {"try_": take, "cancel": give}))
         on_worker(self.fence, participant.runner.check_database)
-        call = try_of(name)._replace(payload=b'{"id": "%b"}' % account.encode())
-        return answer_one(participant, call)
-
-
-def try_of(xid: str, branch_id: str = "b") -> IncomingCall:
-    return IncomingCall(xid, branch_id, "bank.pay", Kind.SAGA, Operation.TRY, timeout_ms=60_000)
+        payload = json.dumps({"id": self.key, "payer": account.id}).encode()
+        return answer_one(participant, self.call_of(name)._replace(payload=payload))
 
 
 class Way(NamedTuple):
@@ -220,17 +291,21 @@ class Way(NamedTuple):
     query: str
 
     def is_stored(self, bank: Bank, name: str) -> bool:
-        # The lock waits for a transaction that is prepared.
-        return bool(bank.sql(f"{self.query} = '{name}' FOR UPDATE"))
+        return bool(bank.sql(f"{self.query} = '{name}'"))
+
+    def shard_in(self, bank: Bank) -> Shard:
+        """Return the shard of its row, if the shard key belongs to the first one."""
+        return bank.shards[0] if self.query == _IN_FENCE else bank.unsharded
 
 
 _IN_FENCE = "SELECT 1 FROM trypact_fence WHERE status IN ('TRIED', 'CONFIRMED') AND xid"
-_IN_INBOX = "SELECT 1 FROM trypact_inbox WHERE state = 'DONE' AND message_id"
+_IN_INBOX = f"SELECT 1 FROM {EVENTS}.trypact_inbox WHERE state = 'DONE' AND message_id"
 _IN_OUTBOX = f"SELECT 1 FROM {EVENTS}.trypact_outbox WHERE message_key"
 WAYS = {
     "call": Way(Service.call, _IN_FENCE),
     "batch": Way(Service.batch, _IN_FENCE),
     "store": Way(Service.store, _IN_FENCE),
+    "completer": Way(Service.completer, _IN_FENCE),
     "complete": Way(Service.complete, _IN_FENCE),
     "consumer": Way(Service.consumer, _IN_INBOX),
     "take": Way(Service.take, _IN_INBOX),

@@ -1,147 +1,194 @@
 """On a sharded Vitess, a row of trypact is committed with the application's rows or not at all."""
 
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from functools import partial
 
 import pymysql
 import pytest
 from django.db import connections, transaction
-from sqlalchemy import NullPool, create_engine, make_url, text
 from trypact._call import Ok, Refused
+from trypact._drivers.sqlalchemy.transaction import SqlAlchemyTransaction
 from trypact._statements import catalog
-from trypact.errors import Refuse
+from trypact.errors import ParticipantError, Refuse
 from trypact.fence import _routines as routines
 from trypact.fence._rules import RUN_INDIVIDUALLY
 from trypact.outbox import Outbox
 
 from tests.support.calls import BatchCall, run_call
+from tests.support.cleanup import CLOSED, clean_up
+from tests.support.databases import execute
 from tests.support.routines import Session, body
-from tests.support.servers.vitess import ONE_SHARD, TWO_SHARDS, VitessCluster
-from tests.support.waiting import SECONDS_MAX, wait_until
-from tests.system.vitess.bank import DRIVERS, EVENTS, WAYS, Bank, Service, debit, try_of
+from tests.support.servers.vitess import Shard, VitessCluster
+from tests.system.vitess.bank import (
+    DRIVERS,
+    EVENTS,
+    SHARDED,
+    WAYS,
+    Account,
+    Bank,
+    Service,
+    sharded_fence,
+)
+from tests.system.vitess.keyspaces import on_server
 
 pytestmark = [pytest.mark.mysql, pytest.mark.vitess, pytest.mark.soak, pytest.mark.timeout(900)]
 
-# The consumer is not tested with Django, which has none.
+# Django has no consumer, and no second connection on which `complete` could find the shard key.
 CASES = [
-    (way, driver) for way in WAYS for driver in DRIVERS if (way, driver) != ("consumer", "django")
+    (way, driver)
+    for way in WAYS
+    for driver in DRIVERS
+    if driver != "django" or way not in ("consumer", "complete")
 ]
 each_case = pytest.mark.parametrize(("way", "driver"), CASES)
 each_driver = pytest.mark.parametrize("driver", DRIVERS)
-_WAITING = (
-    "SELECT 1 FROM information_schema.processlist"
-    " WHERE state LIKE 'Waiting for%lock' AND info NOT LIKE '%heartbeat%'"
+SEVERAL_SHARDS = "several shards of Vitess"
+_WRITING = (
+    "SELECT DISTINCT processlist_id FROM performance_schema.data_locks"
+    " JOIN performance_schema.threads USING (thread_id) WHERE object_schema = database()"
 )
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[VitessCluster]:
+def bank() -> Iterator[Bank]:
+    """A bank whose shards have the replicas with which Vitess allows its two-phase commit."""
     # The version does not reveal Vitess.
     cluster = VitessCluster(["--mysql-server-version=8.4.0"])
     try:
-        cluster.wait_for(*cluster.add_shards(EVENTS, ONE_SHARD, semi_sync=True))
-        url = make_url(cluster.url(EVENTS)).set(drivername="mysql+pymysql")
-        with create_engine(url, poolclass=NullPool).begin() as connection:
-            Outbox().create_tables(connection)
-        yield cluster
+        bank = Bank(cluster)
+        # While the cluster has only one shard, a connection may have any mode.
+        with bank.engine(EVENTS).begin() as connection:
+            Outbox().publish(connection, "opened", "bank")
+        bank.add_shards(semi_sync=True)
+        yield bank
     finally:
         cluster.remove()
 
 
-@pytest.fixture(scope="module")
-def replicated(cluster: VitessCluster) -> Bank:
-    """A bank whose shards can prepare a transaction."""
-    return Bank(cluster, cluster.add_shards("replicated", TWO_SHARDS, semi_sync=True))
-
-
-@pytest.fixture(scope="module")
-def unreplicated(cluster: VitessCluster) -> Bank:
-    """A bank whose shards cannot prepare a transaction."""
-    return Bank(cluster, cluster.add_shards("unreplicated", TWO_SHARDS, semi_sync=False))
+def kill_sessions(shard: Shard) -> None:
+    """End the MySQL sessions with uncommitted writes, as pt-kill would."""
+    on_server(shard, *(f"KILL {session}" for (session,) in on_server(shard, _WRITING)))
 
 
 @each_case
-def test_commit_across_shards_stores_both_rows(replicated: Bank, way: str, driver: str) -> None:
-    first, second = replicated.shards
-    name, account = replicated.name_on(first), replicated.open_account(second)
+def test_commit_on_one_shard_stores_both_rows(bank: Bank, way: str, driver: str) -> None:
+    name, key = bank.name_on(bank.shards[1]), bank.name_on(bank.shards[0])
+    account = bank.open_account(WAYS[way].shard_in(bank))
 
-    with closing(Service(replicated, driver)) as service:
-        WAYS[way].method(service, name, partial(debit, account))
+    with closing(Service(bank, driver, key)) as service:
+        WAYS[way].method(service, name, account.debit)
 
-    assert WAYS[way].is_stored(replicated, name)
-    assert replicated.is_debited(account)
+    assert WAYS[way].is_stored(bank, name)
+    assert bank.cents(account) == 0
 
 
 @each_case
-def test_commit_across_shards_stores_nothing_when_they_cannot_prepare_it(
-    unreplicated: Bank, way: str, driver: str
+@pytest.mark.parametrize("table", ["accounts", "cards"])
+def test_write_on_a_second_shard_stores_nothing(
+    bank: Bank, way: str, driver: str, table: str
 ) -> None:
-    first, second = unreplicated.shards
-    name, account = unreplicated.name_on(first), unreplicated.open_account(second)
+    """Vitess itself lets the debit of a card pass, because a lookup precedes it."""
+    name, account = bank.name_on(bank.shards[0]), bank.open_account(bank.shards[1], table)
     debited = []
 
-    with closing(Service(unreplicated, driver)) as service, pytest.raises(Exception):  # noqa: B017, PT011
-        WAYS[way].method(service, name, lambda db: debited.append(debit(account, db)))
+    def debit(connection) -> None:
+        debited.append(account)
+        account.debit(connection)
+
+    with closing(Service(bank, driver, name)) as service, pytest.raises(Exception):  # noqa: B017, PT011
+        WAYS[way].method(service, name, debit)
 
     assert debited
-    assert not WAYS[way].is_stored(unreplicated, name)
-    assert not unreplicated.is_debited(account)
+    assert not WAYS[way].is_stored(bank, name)
+    assert bank.cents(account) == 500
 
 
-@pytest.mark.parametrize(("way", "driver"), [c for c in CASES if c[0] not in ("add", "publish")])
-def test_commit_on_one_shard_needs_no_replica(unreplicated: Bank, way: str, driver: str) -> None:
-    # Vitess sends a statement without a table to a random shard.
-    shard = unreplicated.shards[1]
-    name, account = unreplicated.name_on(shard), unreplicated.open_account(shard)
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("is_apart", [False, True])
+def test_commit_is_not_torn_when_the_session_of_the_debit_is_killed(
+    bank: Bank, way: str, is_apart: bool
+) -> None:
+    """With the two-phase commit, trypact's row would be stored without the debit."""
+    name = bank.name_on(bank.shards[0])
+    account = bank.open_account(bank.shards[1] if is_apart else WAYS[way].shard_in(bank))
 
-    with closing(Service(unreplicated, driver)) as service:
-        WAYS[way].method(service, name, partial(debit, account))
+    def debit_and_kill(connection) -> None:
+        account.debit(connection)
+        kill_sessions(account.shard)
 
-    assert WAYS[way].is_stored(unreplicated, name)
-    assert unreplicated.is_debited(account)
+    with closing(Service(bank, "pymysql", name)) as service, suppress(Exception):
+        WAYS[way].method(service, name, debit_and_kill)
+
+    assert not WAYS[way].is_stored(bank, name)
+    assert bank.cents(account) == 500
+    assert not on_server(account.shard, "SELECT * FROM _vt.redo_statement")
 
 
 @each_driver
-def test_statement_handler_needs_replicas_only_across_shards(
-    unreplicated: Bank, driver: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("reaction", ["raise", "ignore", "refuse"])
+def test_handler_on_a_second_shard_fails_with_advice(
+    bank: Bank, driver: str, reaction: str
+) -> None:
+    """It needs no option of the connection. A temporary error would be retried forever."""
+    own, other = map(bank.open_account, bank.shards)
+
+    def debit_both(connection) -> None:
+        try:
+            other.debit(connection)
+        except Exception as error:
+            if reaction != "ignore":
+                raise error if reaction == "raise" else Refuse("no") from None
+        own.debit(connection)
+
+    with (
+        closing(Service(bank, driver, own.id, {})) as service,
+        pytest.raises(ParticipantError, match=SEVERAL_SHARDS),
+    ):
+        service.call(own.id, debit_both)
+
+    assert not WAYS["call"].is_stored(bank, own.id)
+    assert bank.cents(own) == bank.cents(other) == 500
+
+
+@each_driver
+@pytest.mark.parametrize("table", ["accounts", "cards"])
+def test_statement_handler_runs_only_on_the_shard_of_its_key(
+    bank: Bank, driver: str, table: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Otherwise each call would read the catalog from a random shard.
     monkeypatch.setattr(catalog, "AGE_MAX_S", 0)
-    first, second = unreplicated.shards
-    account = unreplicated.open_account(second)
+    own, other = bank.open_account(bank.shards[0]), bank.open_account(bank.shards[1], table)
 
-    with closing(Service(unreplicated, driver)) as service:
-        with pytest.raises(Exception, match="semi-sync"):
-            service.statement(unreplicated.name_on(first), account)
-        assert not unreplicated.is_debited(account)
+    with closing(Service(bank, driver, own.id)) as service:
+        with pytest.raises(ParticipantError, match=SEVERAL_SHARDS):
+            service.statement(own.id, other)
+        service.statement(own.id, own)
 
-        service.statement(unreplicated.name_on(second), account)
-        assert unreplicated.is_debited(account)
+    assert (bank.cents(own), bank.cents(other)) == (0, 500)
 
 
 @each_driver
-def test_unfit_value_on_one_shard_needs_no_replica(unreplicated: Bank, driver: str) -> None:
+def test_unfit_value_needs_no_second_shard(bank: Bank, driver: str) -> None:
     """Other databases read the catalog again before such a failure, which would add a shard."""
-    with closing(Service(unreplicated, driver)) as service:
+    shard = bank.shards[1]
+    with closing(Service(bank, driver, bank.name_on(shard))) as service:
         # The call is repeated, because a read would choose the other shard only by chance.
         for _ in range(5):
-            answer = service.statement(unreplicated.name_on(unreplicated.shards[1]), "x" * 33)
+            answer = service.statement(bank.name_on(shard), Account("accounts", "x" * 33, shard))
             assert "does not fit" in answer.reason
 
 
 @each_driver
-def test_refusals_on_one_shard_need_no_replica(unreplicated: Bank, driver: str) -> None:
+def test_refusals_need_no_second_shard(bank: Bank, driver: str) -> None:
     """The fence would read the session's character sets and counters from another shard."""
-    shard = unreplicated.shards[1]
-    calls = [BatchCall(try_of(unreplicated.name_on(shard)), None) for _ in range(4)]
 
     def refuse(*_):
         raise Refuse("余额不足")
 
-    with closing(Service(unreplicated, driver)) as service:
-        answer = run_call(service.fence, try_of(unreplicated.name_on(shard)), refuse)
+    with closing(Service(bank, driver, bank.name_on(bank.shards[1]))) as service:
+        first, *others = (service.call_of(bank.name_on(bank.shards[0])) for _ in range(5))
+        calls = [BatchCall(call, None) for call in others]
+        answer = run_call(service.fence, first, refuse)
         refused = service.run_batch(calls[:2], lambda new, _: [Refuse("no")] * len(new))
         accepted = service.run_batch(calls[2:], lambda new, _: [b""] * len(new))
 
@@ -150,119 +197,106 @@ def test_refusals_on_one_shard_need_no_replica(unreplicated: Bank, driver: str) 
     assert accepted == [Ok(), Ok()]
 
 
-@pytest.mark.parametrize("driver", ["pymysql", "django"])
-@pytest.mark.parametrize("way", ["call", "complete", "take"])
-def test_other_transactions_of_a_connection_keep_their_mode(
-    unreplicated: Bank, way: str, driver: str
+@pytest.mark.parametrize(
+    ("way", "driver"), [c for c in CASES if c[0] in ("complete", "take", "publish")]
+)
+def test_transaction_of_the_application_needs_the_single_mode(
+    bank: Bank, way: str, driver: str
 ) -> None:
-    accounts = [unreplicated.open_account(shard) for shard in unreplicated.shards]
+    name = bank.name_on(bank.shards[0])
 
-    with closing(Service(unreplicated, driver)) as service:
+    with (
+        closing(Service(bank, driver, name, {})) as service,
+        pytest.raises(ValueError, match="SET transaction_mode = 'single'"),
+    ):
+        WAYS[way].method(service, name, lambda db: None)
+
+
+@pytest.mark.parametrize(("way", "driver"), [("call", "django"), ("consumer", "pymysql")])
+def test_other_transactions_of_a_connection_keep_their_mode(
+    bank: Bank, way: str, driver: str
+) -> None:
+    accounts = list(map(bank.open_account, bank.shards))
+
+    with closing(Service(bank, driver, accounts[0].id, {})) as service:
         if driver == "django":
             connections[service.alias].settings_dict["CONN_MAX_AGE"] = None
-        WAYS[way].method(service, unreplicated.name_on(unreplicated.shards[0]), lambda db: None)
-        service.in_transaction(*(partial(debit, account) for account in accounts))
+        WAYS[way].method(service, accounts[0].id, lambda db: None)
+        service.in_transaction(*(account.debit for account in accounts))
 
-    assert all(map(unreplicated.is_debited, accounts))
+    assert list(map(bank.cents, accounts)) == [0, 0]
 
 
-@pytest.mark.parametrize("is_nested", [False, True])
-def test_connection_of_django_gets_its_mode_back_after_a_rollback(
-    unreplicated: Bank, is_nested: bool
-) -> None:
-    accounts = [unreplicated.open_account(shard) for shard in unreplicated.shards]
-
+def test_transaction_of_django_may_read_all_shards_after_a_rollback(bank: Bank) -> None:
     def publish_and_roll_back(db) -> None:
-        with transaction.atomic(using=db.alias):
-            service.outbox.publish(db, "paid", "first")
-            service.outbox.publish(db, "paid", "second")
-            transaction.set_rollback(True, using=db.alias)
-
-    with closing(Service(unreplicated, "django")) as service:
-        if is_nested:
-            service.in_transaction(publish_and_roll_back)
-        else:
-            publish_and_roll_back(connections[service.alias])
-        service.in_transaction(*(partial(debit, account) for account in accounts))
-
-    assert all(map(unreplicated.is_debited, accounts))
-
-
-def test_publish_overrides_the_mode_that_the_application_has_set(unreplicated: Bank) -> None:
-    account = unreplicated.open_account(unreplicated.shards[1])
-
-    with closing(Service(unreplicated, "pymysql")) as service, service.engine.connect() as db:
         service.outbox.publish(db, "paid", "first")
-        db.commit()
-        db.execute(text("SET transaction_mode = 'multi'"))
         service.outbox.publish(db, "paid", "second")
-        debit(account, db)
-        with pytest.raises(Exception, match="semi-sync"):
-            db.commit()
+        transaction.set_rollback(True, using=db.alias)
 
-    assert not unreplicated.is_debited(account)
+    account = bank.open_account(bank.shards[0])
+    with closing(Service(bank, "django", "")) as service:
+        service.in_transaction(publish_and_roll_back)
+        service.in_transaction(account.debit, lambda db: execute(db, "SELECT id FROM accounts"))
+
+    assert bank.cents(account) == 0
 
 
-@pytest.mark.parametrize(
-    ("way", "driver"), [("call", "pymysql"), ("take", "asyncmy"), ("publish", "django")]
-)
-def test_commit_is_not_torn_when_a_shard_is_killed(replicated: Bank, way: str, driver: str) -> None:
-    first, second = replicated.shards
-    name, account = replicated.name_on(first), replicated.open_account(second)
-    server = second.primary.mysql
+def test_cleanup_deletes_no_row_when_its_marker_is_lost(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = SqlAlchemyTransaction._commit
+    sharded_fence(bank.engine()).identity()
+    marker = "SELECT 1 FROM trypact_fence WHERE xid = ''"
+    with_rows, with_marker = sorted(bank.shards, key=lambda shard: on_server(shard, marker))
+    xid = bank.name_on(with_rows)
 
-    def debit_and_block_commit(connection) -> None:
-        debit(account, connection)
-        blocker.query("FLUSH TABLES WITH READ LOCK")
+    def kill_and_commit(self) -> None:
+        kill_sessions(with_marker)
+        commit(self)
 
-    def commit() -> None:
-        with closing(Service(replicated, driver)) as service:
-            WAYS[way].method(service, name, debit_and_block_commit)
+    with closing(Service(bank, "pymysql", xid)) as service:
+        service.call(xid, lambda db: None)
+        bank.sql(f"UPDATE trypact_fence SET updated_at = 1, not_after = 1 WHERE xid = '{xid}'")
+        monkeypatch.setattr(SqlAlchemyTransaction, "_commit", kill_and_commit)
+        with pytest.raises(Exception, match="may or may not have been committed"):
+            clean_up(service.fence, {xid: CLOSED}, participant="bank")
 
-    with ThreadPoolExecutor(1) as thread, server.connect() as blocker:
-        committing = thread.submit(commit)
-        wait_until(lambda: server.execute(_WAITING))
-        server.kill()
-        replicated.cluster.restart(second)
-        assert committing.exception(4 * SECONDS_MAX)
-
-    assert not replicated.is_debited(account)
-    assert not WAYS[way].is_stored(replicated, name)
+    assert WAYS["call"].is_stored(bank, xid)
 
 
 @each_driver
 def test_commit_is_atomic_when_its_connection_opened_during_an_outage(
-    unreplicated: Bank, driver: str
+    bank: Bank, driver: str
 ) -> None:
-    first, second = unreplicated.shards
-    name, account = unreplicated.name_on(first), unreplicated.open_account(second)
+    first, second = bank.shards
+    name, account = bank.name_on(first), bank.open_account(second)
 
-    with closing(Service(unreplicated, driver)) as service:
-        service.call(unreplicated.name_on(first), lambda db: None)
+    with closing(Service(bank, driver, name, {})) as service:
+        service.call(bank.name_on(first), lambda db: None)
         if driver == "pymysql":
             service.engine.dispose()
         first.primary.mysql.kill()
         with suppress(Exception):
-            service.call(name, partial(debit, account))
-        unreplicated.cluster.restart(first)
+            service.call(name, account.debit)
+        bank.cluster.restart(first)
 
-        with pytest.raises(Exception, match="semi-sync"):
-            service.call(name, partial(debit, account))
+        with pytest.raises(ParticipantError, match=SEVERAL_SHARDS):
+            service.call(name, account.debit)
 
-    assert not unreplicated.is_debited(account)
+    assert bank.cents(account) == 500
 
 
-def test_routines_fail_on_vitess(unreplicated: Bank) -> None:
+def test_routines_fail_on_vitess(bank: Bank) -> None:
     """So the libraries for Go, Java and TypeScript commit nothing there, in any keyspace."""
-    script, cluster = routines.script("mysql", "plain"), unreplicated.cluster
-    with closing(Session(cluster.url("unreplicated"))) as session, pytest.raises(pymysql.Error):
+    script, cluster = routines.script("mysql", "plain"), bank.cluster
+    with closing(Session(cluster.url(SHARDED))) as session, pytest.raises(pymysql.Error):
         session.execute(script[script.index("DROP PROCEDURE") :])
-    shard = unreplicated.shards[0]
+    shard = bank.shards[0]
     port = shard.primary.mysql.port
-    with closing(Session(f"mysql://vitess@127.0.0.1:{port}/vt_unreplicated")) as session:
+    with closing(Session(f"mysql://vitess@127.0.0.1:{port}/vt_{SHARDED}")) as session:
         session.install()
 
-    for keyspace, message in (("unreplicated", "CALL is not supported"), (shard.target, "results")):
+    for keyspace, message in ((SHARDED, "CALL is not supported"), (shard.target, "results")):
         for routine in (("require", "1"), ("enter", body("try")), ("publish", "paid", "1", "{}")):
             with (
                 closing(Session(cluster.url(keyspace))) as session,

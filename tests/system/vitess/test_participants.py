@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
@@ -10,18 +9,31 @@ from functools import partial
 import pytest
 import sqlalchemy as sa
 import trypact
+from trypact._call import Ok, Refused
+from trypact._enums import Operation
 from trypact._participant.calls.transient import is_transient
 from trypact.errors import FenceUnavailable
-from trypact.fence import SqlAlchemyFence
+from trypact.fence import SqlAlchemyFence, fence_table
 from trypact.fence._inspection import InspectQuery
-from trypact.inbox import Consumer, Delivery, Inbox, _consumer
-from trypact.outbox import Delivered, Message, Outbox, Relay, outbox_table
+from trypact.inbox import Consumer, Delivery, Inbox
+from trypact.outbox import Delivered, Message, Outbox, Relay
 from trypact.testing import conformance
 
+from tests.support.calls import on_worker, run_call
 from tests.support.cleanup import CLOSED, clean_up
-from tests.support.servers.vitess import ONE_SHARD, TWO_SHARDS, VitessCluster, sharded_by_hash
+from tests.support.servers.vitess import VitessCluster
 from tests.support.waiting import wait_until
-from tests.system.vitess.bank import DRIVERS, EVENTS, WAYS, Bank, Service, debit
+from tests.system.vitess.bank import (
+    DRIVERS,
+    EVENTS,
+    SHARDED,
+    SINGLE_MODE,
+    WAYS,
+    Bank,
+    Service,
+    sharded_fence,
+    vschema,
+)
 
 pytestmark = [pytest.mark.mysql, pytest.mark.vitess, pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -56,48 +68,100 @@ class Recorder:
 def bank() -> Iterator[Bank]:
     cluster = VitessCluster()
     try:
-        cluster.wait_for(*cluster.add_shards(EVENTS, ONE_SHARD, semi_sync=True))
-        yield Bank(cluster, cluster.add_shards("bank", TWO_SHARDS, semi_sync=True))
+        bank = Bank(cluster)
+        bank.add_shards(semi_sync=False)
+        yield bank
     finally:
         cluster.remove()
 
 
-@pytest.fixture
-def engine(bank: Bank) -> Iterator[sa.Engine]:
-    engine = sa.create_engine(bank.url.set(drivername="mysql+pymysql"))
-    yield engine
-    engine.dispose()
-
-
-async def test_handler_passes_conformance(bank: Bank, engine: sa.Engine) -> None:
-    account = bank.open_account(bank.shards[0])
+@pytest.mark.parametrize("shard", [0, 1])
+async def test_handler_passes_conformance(bank: Bank, shard: int) -> None:
+    account = bank.open_account(bank.shards[shard])
 
     def new_bank() -> trypact.Participant:
-        participant = trypact.Participant("bank", fence=SqlAlchemyFence(engine))
+        participant = trypact.Participant("bank", fence=sharded_fence(bank.engine()))
         participant.saga("pay", request=Move)(Pay)
         return participant
 
     report = await conformance(
         new_bank,
         "bank.pay",
-        Move(account, 1),
-        refused_payload=Move(account, 99_999),
-        probe=partial(bank.sql, f"SELECT cents FROM accounts WHERE id = '{account}'"),
+        Move(account.id, 1),
+        refused_payload=Move(account.id, 99_999),
+        probe=partial(bank.cents, account),
     )
     assert report.passed
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_calls_of_a_branch_meet_on_the_shard_of_its_account(bank: Bank, driver: str) -> None:
+    account = bank.open_account(bank.shards[1])
+    repeated, overtaken, skipped, missing = (bank.name_on(bank.shards[0]) for _ in range(4))
+
+    with closing(Service(bank, driver, account.id)) as service:
+
+        def answer(xid: str, operation: Operation) -> object:
+            call = service.call_of(xid, operation)
+            return run_call(service.fence, call, lambda db, _: account.debit(db) or b"")
+
+        def skip(xid: str) -> bool:
+            call = service.call_of(xid, Operation.CANCEL)._replace(payload=b"")
+            return on_worker(service.fence, service.fence.skip, call)[0]
+
+        assert answer(repeated, Operation.TRY) == answer(repeated, Operation.TRY) == Ok()
+        assert answer(overtaken, Operation.CANCEL) == Ok()
+        assert isinstance(answer(overtaken, Operation.TRY), Refused)
+        service.call(skipped, lambda db: None)
+        assert skip(skipped)
+        assert isinstance(answer(skipped, Operation.CANCEL), Refused)
+        with pytest.raises(NotImplementedError, match="no shard key"):
+            skip(missing)
+
+    assert bank.cents(account) == 0
+
+
+def test_unsharded_fence_keeps_its_rows_when_it_gets_a_shard_key(bank: Bank) -> None:
+    account, engine = bank.open_account(bank.unsharded), bank.engine(EVENTS)
+    with closing(Service(bank, "pymysql", account.id)) as service:
+        for service.fence in (SqlAlchemyFence(engine), sharded_fence(engine)):
+            service.fence.create_tables()
+            service.fence.identity()
+            service.call("order-1", account.debit)
+
+    assert bank.cents(account) == 0
+
+
+def test_fence_is_rejected_when_calls_could_miss_their_rows(bank: Bank) -> None:
+    engine = bank.engine()
+    for shard_by in ("", "other"):
+        fence = SqlAlchemyFence(engine, table=fence_table(sa.MetaData(), shard_by=shard_by))
+        fence.create_tables()
+        # vtgate learns of a new column a moment later.
+        with pytest.raises(ValueError, match="primary vindex"):
+            wait_until(fence.identity, ignoring=(sa.exc.OperationalError,))
+
+    with closing(Service(bank, "pymysql", "")) as service:
+        service.fence = SqlAlchemyFence(engine)
+        service.call("from-before", lambda db: None)
+    with pytest.raises(ValueError, match="rows from before `shard_by`"):
+        sharded_fence(engine).identity()
+
+    bank.sql("DELETE FROM trypact_fence WHERE xid = 'from-before'")
+    assert sharded_fence(engine).identity()
 
 
 @pytest.mark.parametrize("driver", ["pymysql", "django"])
 def test_rows_of_all_shards_are_inspected_and_cleaned_up(bank: Bank, driver: str) -> None:
     xids = sorted(bank.name_on(shard) for shard in bank.shards * 2)
 
-    with closing(Service(bank, driver)) as service:
+    with closing(Service(bank, driver, "")) as service:
 
         def found(query: InspectQuery) -> list[str]:
             return sorted({row.xid for row in service.fence.inspect(query).rows} & set(xids))
 
-        for xid in xids:
-            service.call(xid, lambda db: None)
+        for service.key in xids:
+            service.call(service.key, lambda db: None)
         named = InspectQuery("bank", [(xid, "b") for xid in xids])
         assert found(named) == found(InspectQuery("bank", changed_since_us=1)) == xids
 
@@ -108,16 +172,11 @@ def test_rows_of_all_shards_are_inspected_and_cleaned_up(bank: Bank, driver: str
         assert service.fence.inspect(named).cleaned_until_us
 
 
-def test_relay_publishes_the_messages_of_all_shards_in_order(bank: Bank, engine: sa.Engine) -> None:
-    outbox, recorder = Outbox(table=outbox_table(sa.MetaData(schema=EVENTS))), Recorder()
-    events = sa.create_engine(engine.url.set(database=EVENTS), poolclass=sa.NullPool)
-    with events.begin() as connection:
-        Outbox().create_tables(connection)
-    ids = []
-    for shard in bank.shards * 2:
-        account = bank.open_account(shard)
+def test_relay_publishes_the_messages_of_an_unsharded_keyspace_in_order(bank: Bank) -> None:
+    engine, outbox, recorder, ids = bank.engine(EVENTS, **SINGLE_MODE), Outbox(), Recorder(), []
+    for account in [bank.open_account(bank.unsharded) for _ in range(4)]:
         with engine.begin() as connection:
-            debit(account, connection)
+            account.debit(connection)
             ids.append(outbox.add(connection, Message("account.debited", key="bank")))
 
     asyncio.run(Relay(engine, outbox, recorder).drain())
@@ -125,75 +184,57 @@ def test_relay_publishes_the_messages_of_all_shards_in_order(bank: Bank, engine:
     assert [message.id for message in recorder.messages] == ids
 
 
-def test_sharded_outbox_is_rejected(bank: Bank, engine: sa.Engine) -> None:
-    keys = {"trypact_outbox": "message_key", "trypact_outbox_keys": "message_key"}
-    others = {"accounts": "id", "trypact_fence": "xid", "trypact_inbox": "message_id"}
-    bank.cluster.set_vschema(bank.keyspace, sharded_by_hash(**keys, **others))
+def test_sharded_outbox_and_inbox_are_rejected(bank: Bank) -> None:
+    keys = dict.fromkeys(("trypact_outbox", "trypact_outbox_keys"), "message_key")
+    bank.cluster.set_vschema(SHARDED, vschema(**keys, trypact_inbox="message_id"))
     wait_until(lambda: ("trypact_outbox",) in bank.sql("SHOW VSCHEMA TABLES"))
-    is_rejected = partial(pytest.raises, ValueError, match="Keep the outbox in an unsharded")
+    is_rejected = partial(pytest.raises, ValueError, match="Keep both in an unsharded keyspace")
+    engine, outbox, inbox = bank.engine(**SINGLE_MODE), Outbox(), Inbox("bank")
 
-    with is_rejected(), engine.begin() as connection:
-        Outbox().create_tables(connection)
+    for use in (
+        outbox.create_tables,
+        inbox.create_tables,
+        lambda db: outbox.publish(db, "paid", "order-1"),
+        lambda db: outbox.add(db, Message("paid")),
+        lambda db: inbox.take(db, Message("paid")),
+    ):
+        with is_rejected(), engine.begin() as connection:
+            use(connection)
     with is_rejected():
-        asyncio.run(Relay(engine, Outbox(), Recorder()).drain())
+        asyncio.run(Relay(engine, outbox, Recorder()).drain())
 
 
-@pytest.mark.parametrize("failing", [0, 1])
-def test_outage_of_a_shard_uses_up_no_attempts_of_a_message(
-    bank: Bank, monkeypatch: pytest.MonkeyPatch, failing: int
-) -> None:
-    """The first shard also receives the SET that precedes the handler."""
-    monkeypatch.setattr(_consumer, "OUTAGE_DELAY_S", 0.2)
-    shard, working = bank.shards[failing], bank.shards[1 - failing]
-    drivers = ("pymysql", "asyncmy")
-    cases = [(each, bank.name_on(working), bank.open_account(shard), []) for each in drivers]
+async def test_outage_of_the_inbox_uses_up_no_attempts_of_a_message(bank: Bank) -> None:
+    account, acknowledged = bank.open_account(bank.unsharded), asyncio.Event()
 
-    def consume(driver: str, name: str, account: str, outages: list[str]) -> bool:
-        async def debit_async(message: Message, connection) -> None:
-            await connection.run_sync(partial(debit, account))
+    async def acknowledge() -> None:
+        acknowledged.set()
 
-        async def redeliver(consumer: Consumer) -> bool:
-            acknowledged = asyncio.Event()
+    delivery = Delivery(Message("paid", id=account.id), redelivered=True, on_ack=acknowledge)
+    with closing(Service(bank, "pymysql", "")) as service:
+        consumer = Consumer(service.engine, service.inbox, lambda _, db: account.debit(db))
+        bank.unsharded.primary.mysql.kill()
+        results = [await consumer.handle(delivery) for _ in range(3)]
+        bank.cluster.restart(bank.unsharded)
+        assert not any(results)
+        assert not acknowledged.is_set()
+        assert await consumer.handle(delivery)
 
-            async def acknowledge() -> None:
-                acknowledged.set()
-
-            message = Message("paid", id=name)
-            while not acknowledged.is_set():
-                delivery = Delivery(message, redelivered=True, on_ack=acknowledge)
-                is_done = await consumer.handle(delivery)
-            return is_done
-
-        with closing(Service(bank, driver)) as service:
-            handler = debit_async if service.fence.is_async else lambda _, db: debit(account, db)
-            consumer = Consumer(service.engine, Inbox("bank", attempts_max=2), handler)
-            consumer._outage_log.warn = lambda subject, cause: outages.append(cause)
-            return asyncio.run(redeliver(consumer))
-
-    shard.primary.mysql.kill()
-    with ThreadPoolExecutor() as threads:
-        results = [threads.submit(consume, *case) for case in cases]
-        try:
-            wait_until(
-                lambda: any(each.done() for each in results) or all(len(c[-1]) > 3 for c in cases)
-            )
-        finally:
-            bank.cluster.restart(shard)
-
-    assert all(each.result() for each in results)
-    for _, name, account, _ in cases:
-        assert WAYS["consumer"].is_stored(bank, name)
-        assert bank.is_debited(account)
+    assert WAYS["consumer"].is_stored(bank, account.id)
+    assert bank.cents(account) == 0
 
 
 def test_outage_of_a_shard_is_no_failure_of_the_handler(bank: Bank) -> None:
-    working, failing = bank.shards
+    failing = bank.shards[1]
     account = bank.open_account(failing)
     codes = set()
 
     def meets_outage(driver: str) -> bool:
-        with closing(Service(bank, driver)) as service, pytest.raises(Exception) as caught:  # noqa: PT011
-            service.call(bank.name_on(working), partial(debit, account))
+        with (
+            closing(Service(bank, driver, account.id)) as service,
+            pytest.raises(Exception) as caught,  # noqa: PT011
+        ):
+            service.call(account.id, account.debit)
         assert isinstance(caught.value, FenceUnavailable) or is_transient(caught.value)
         codes.add("1105" in str(caught.value))
         return True in codes

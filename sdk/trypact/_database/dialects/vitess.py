@@ -1,32 +1,31 @@
 """Vitess, which speaks MySQL's protocol, and divides the rows of a database among shards.
 
-By default it commits the shards of a transaction one by one, so a failure could store a row of
-trypact without the application's rows. Each transaction with one of trypact's rows therefore uses
-Vitess's two-phase commit. That commits a transaction on one shard as before. If the shards of any
-other transaction cannot prepare it, as without semisynchronous replication, its COMMIT fails and
-stores nothing.
+No commit across shards is atomic there. By default Vitess commits the shards one by one. Its
+two-phase commit prepares a shard only by logging the statements: if that shard's MySQL session is
+killed, the other shards still commit, and a later restart replays the log over newer writes.
 
-Vitess reads the mode at the COMMIT, so an open transaction can still change it. The session gets
-its former mode back afterwards, because the application's other transactions may span shards that
-cannot prepare them. vtgate runs all statements of this module without a shard, so they work during
-an outage, and add no shard to a transaction.
+A transaction with one of trypact's rows therefore runs in the mode "single", in which Vitess rolls
+it back when it writes to a second shard. vtgate answers the queries of this module without a shard,
+so they work during an outage, and add no shard to a transaction.
 """
 
 import json
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from trypact._database.errors import error_code, is_transient
+from trypact._database.errors import UnsupportedDatabase, causes, error_code, is_transient
 from trypact._database.queries import Result
+from trypact.errors import ParticipantError
 
-# The assignments for SET that begin and end two-phase commit. Both are idempotent, because a
-# handler that publishes events sends them again.
-ATOMIC_MODE = (
-    "@trypact_mode = COALESCE(@trypact_mode, @@transaction_mode), transaction_mode = 'twopc'"
-)
-FORMER_MODE = "transaction_mode = COALESCE(@trypact_mode, @@transaction_mode), @trypact_mode = NULL"
+# The assignments for SET that begin and end the mode of trypact's own transactions.
+SINGLE_MODE = "@trypact_mode = @@transaction_mode, transaction_mode = 'single'"
+FORMER_MODE = "transaction_mode = @trypact_mode, @trypact_mode = NULL"
+ALLOW_SHARDS = "SET transaction_mode = 'multi'"
+# Vitess allows reads on further shards, and mistakes a write through a lookup vindex for a read.
+# A savepoint counts as a write on all shards of its transaction, so this must precede the COMMIT.
+CHECK_SHARDS = "SAVEPOINT trypact_shards"
 PROBE = "SELECT @@transaction_mode"
 _UNKNOWN_VARIABLE = 1193
 
@@ -51,10 +50,38 @@ def is_vitess(connection: Any, send: Callable[[str], object]) -> bool:
     return known
 
 
-def is_sharded(table: str, send: Callable[[str], Result]) -> bool:
-    """Return whether Vitess routes a table, whose name is quoted, to a sharded keyspace."""
-    ((plan,),) = send(f"VEXPLAIN PLAN SELECT 1 FROM {table}").rows  # noqa: S608
-    return bool(json.loads(plan)["Keyspace"]["Sharded"])
+def plan_of(query: str, send: Callable[[str], Result]) -> dict[str, Any]:
+    """Return the plan with which Vitess would route a query to shards."""
+    ((plan,),) = send(f"VEXPLAIN PLAN {query}").rows
+    return dict(json.loads(plan))
+
+
+def require_single_mode(send: Callable[[str], Result]) -> None:
+    """Raise UnsupportedDatabase if the application's open transaction may span shards.
+
+    It is too late to set the mode, because Vitess would not check the earlier writes.
+    """
+    if send(PROBE).rows[0][0] != "SINGLE" and len(send("SHOW VITESS_SHARDS").rows) > 1:
+        raise UnsupportedDatabase(
+            "Vitess could commit only a part of this transaction, because its connection may "
+            "write to several shards; connect with the init_command "
+            "\"SET transaction_mode = 'single'\", or start vtgate with --transaction-mode=SINGLE"
+        )
+
+
+@contextmanager
+def explaining_second_shard() -> Iterator[None]:
+    """Raise ParticipantError for a second shard, which Vitess reports as a temporary error."""
+    try:
+        yield
+    except Exception as error:
+        if not any("multi-db transaction attempted" in str(each) for each in causes(error)):
+            raise
+        raise ParticipantError(
+            "the local transaction was rolled back, because it has used several shards of Vitess, "
+            "which cannot commit them atomically. Keep trypact's rows on the shard of your own, "
+            "for a fence with `shard_by`, and use a separate branch for each further shard"
+        ) from error
 
 
 def _server_of(connection: Any) -> object:

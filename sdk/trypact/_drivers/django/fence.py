@@ -32,6 +32,7 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
     Args:
         using: a database alias from `DATABASES`.
         table: the name of the fence's table, optionally with its schema.
+        shard_by: as for `fence_table`. Call `create_tables` to add its column.
         now: the clock; returns microseconds since 1970-01-01T00:00Z.
 
     Raises:
@@ -49,9 +50,11 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
         using: str = "default",
         *,
         table: str = "trypact_fence",
+        shard_by: str = "",
         now: Callable[[], int] = now_us,
     ) -> None:
-        super().__init__(DjangoDatabase(using), define_table(MetaData(), table), now=now)
+        defined = define_table(MetaData(), table, shard_by=shard_by)
+        super().__init__(DjangoDatabase(using), defined, now=now)
 
     def run_and_complete(
         self,

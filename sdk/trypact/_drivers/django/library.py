@@ -1,17 +1,16 @@
 """The connections that a Django application passes: `django.db.connection`, or one of an alias."""
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 
-from django.db import Error, connections, transaction
+from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionProxy
 from sqlalchemy import Dialect, Table
 
 from trypact._database.compiled import bind_query
 from trypact._database.conversion import columns_after_startup
-from trypact._database.dialects.vitess import ATOMIC_MODE, FORMER_MODE
+from trypact._database.dialects.vitess import CHECK_SHARDS, require_single_mode
 from trypact._database.errors import BEGIN_FIRST
 from trypact._database.library import Handle, Library
 from trypact._database.queries import Query, Result, result_of
@@ -21,7 +20,6 @@ from trypact._drivers.django.transaction import (
     Notification,
     dialect_of,
     leads_to_vitess,
-    send,
 )
 from trypact.errors import InvalidRequest
 
@@ -37,17 +35,13 @@ class _Django(Library):
         if not connection.in_atomic_block:
             raise InvalidRequest(BEGIN_FIRST)
 
-    def make_commit_atomic(self, connection: BaseDatabaseWrapper) -> None:
-        """Change the mode until the outermost `atomic()` block ends."""
+    def keep_on_one_shard(self, connection: BaseDatabaseWrapper) -> bool:
         if not leads_to_vitess(connection):
-            return
-        run = partial(send, connection, connection.connection)
-        run(f"SET {ATOMIC_MODE}")
-        if connection.commit_on_exit:
-            _call_after_atomic(connections[connection.alias], partial(_restore_mode, run))
-        else:
-            # The application has turned autocommit off, and ends the transaction itself.
-            self.call_after_commit(connection, partial(_restore_mode, run))
+            return False
+        send = self.join(connection).send
+        require_single_mode(send)
+        _call_before_commit(connections[connection.alias], partial(send, CHECK_SHARDS))
+        return True
 
     def join(self, connection: BaseDatabaseWrapper) -> DjangoTransaction:
         return DjangoTransaction(connection)
@@ -80,19 +74,13 @@ class _Django(Library):
 DJANGO = _Django()
 
 
-def _call_after_atomic(connection: BaseDatabaseWrapper, callback: Callable[[], None]) -> None:
-    """Call a function when `atomic()` turns autocommit on again; Django has no rollback hook."""
+def _call_before_commit(connection: BaseDatabaseWrapper, callback: Callable[[], object]) -> None:
+    """Call a function before the open transaction commits, for which Django has no hook."""
 
-    def set_autocommit(autocommit: bool, *args: bool, **options: bool) -> None:
-        if not connection.in_atomic_block:
-            del connection.set_autocommit
+    def end(method: str) -> None:
+        del connection.commit, connection.rollback
+        if method == "commit":
             callback()
-        type(connection).set_autocommit(connection, autocommit, *args, **options)
+        getattr(connection, method)()
 
-    connection.set_autocommit = set_autocommit
-
-
-def _restore_mode(run: Callable[[str], object]) -> None:
-    # Only a lost connection fails, and the transaction's outcome stands.
-    with suppress(Error):
-        run(f"SET {FORMER_MODE}")
+    connection.commit, connection.rollback = partial(end, "commit"), partial(end, "rollback")

@@ -2,15 +2,14 @@
 
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Dialect, MetaData, Table, event, inspect
-from sqlalchemy.engine.interfaces import DBAPIConnection
-from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
+from sqlalchemy.pool import ConnectionPoolEntry
 
 from trypact._database.conversion import columns_after_startup
-from trypact._database.dialects.vitess import ATOMIC_MODE, FORMER_MODE
+from trypact._database.dialects.vitess import CHECK_SHARDS, require_single_mode
 from trypact._database.errors import BEGIN_FIRST
 from trypact._database.library import Handle, Library
 from trypact._database.queries import Query, QueryPlan, Result
@@ -21,8 +20,6 @@ from trypact.errors import InvalidRequest
 
 # Key in `Connection.info`: the functions to call when the connection returns to its pool.
 _CALLBACKS = "trypact.callbacks"
-# Key in `Connection.info`: whether the session's transaction mode must be restored then.
-_HAS_ATOMIC_MODE = "trypact.has_atomic_mode"
 
 
 class _SqlAlchemy(Library):
@@ -44,13 +41,14 @@ class _SqlAlchemy(Library):
         if is_autocommit(_connection_of(connection)):
             raise InvalidRequest(BEGIN_FIRST)
 
-    def make_commit_atomic(self, connection: Any) -> None:
-        """Change the mode until the connection returns to its pool."""
+    def keep_on_one_shard(self, connection: Any) -> bool:
         opened = _connection_of(connection)
-        if leads_to_vitess(opened):
-            send(opened, f"SET {ATOMIC_MODE}")
-            opened.info[_HAS_ATOMIC_MODE] = True
-            _listen_to_pool(opened, "reset", _restore_mode)
+        if not leads_to_vitess(opened):
+            return False
+        require_single_mode(partial(send, opened))
+        if _check_shards not in tuple(opened.dispatch.commit):
+            event.listen(opened, "commit", _check_shards)
+        return True
 
     def join(self, connection: Any) -> SqlAlchemyTransaction:
         if not isinstance(connection, Connection):
@@ -96,7 +94,10 @@ class _SqlAlchemy(Library):
         """Call back when the connection returns to its pool, as no event follows a COMMIT."""
         handle = getattr(connection, "sync_session", connection)
         opened = _connection_of(getattr(handle, "sync_connection", handle))
-        _listen_to_pool(opened, "checkin", _on_checkin)
+        pool = opened.engine.pool
+        # Not `event.contains`, which mistakes a new pool for a disposed one at the same address.
+        if _on_checkin not in tuple(pool.dispatch.checkin):
+            event.listen(pool, "checkin", _on_checkin)
         opened.info.setdefault(_CALLBACKS, set()).add(callback)
 
 
@@ -108,20 +109,8 @@ def _connection_of(handle: Any) -> Connection:
     return connection
 
 
-def _listen_to_pool(connection: Connection, name: str, listener: Callable[..., None]) -> None:
-    pool = connection.engine.pool
-    # Not `event.contains`, which mistakes a new pool for a disposed one at the same address.
-    if listener not in tuple(getattr(pool.dispatch, name)):
-        event.listen(pool, name, listener)
-
-
-def _restore_mode(
-    connection: DBAPIConnection, record: ConnectionPoolEntry | None, state: PoolResetState
-) -> None:
-    """Undo `make_commit_atomic`. After an error, the pool discards the connection."""
-    if record and record.info.pop(_HAS_ATOMIC_MODE, False) and not state.terminate_only:
-        with closing(connection.cursor()) as cursor:
-            cursor.execute(f"SET {FORMER_MODE}")
+def _check_shards(connection: Connection) -> None:
+    send(connection, CHECK_SHARDS)
 
 
 def _on_checkin(connection: object, record: ConnectionPoolEntry | None) -> None:

@@ -33,6 +33,7 @@ from trypact.fence._conversion.sql import FENCE
 from trypact.fence._conversion.tables import CONVERSIONS
 from trypact.fence._inspection import CHECKED
 from trypact.fence._rules import Status
+from trypact.fence._sql.shard_keys import add_shard_column, shard_column
 
 # The `updated_at` of this row is the latest cutoff of a cleanup that has deleted rows, and its
 # `reason` is the fence's id, whose details are replaced together with it. No transaction has its
@@ -41,12 +42,14 @@ MARKER_XID = ""
 _MARKER = FenceRow(MARKER_XID, "", "", "", str(Status.CANCELLED), b"", "", 0, 0, 0)
 
 
-def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
+def fence_table(metadata: MetaData, name: str = "trypact_fence", *, shard_by: str = "") -> Table:
     """Add the fence's table to a service's MetaData, so that its migrations create it.
 
     Args:
         metadata: the service's `MetaData`, such as `Base.metadata`.
         name: the table's name, optionally with its schema, as in "public.trypact_fence".
+        shard_by: on a sharded keyspace of Vitess, the field of the payloads or the metadata that
+            selects the shard of a handler's rows. It adds the column `shard_by_<field>`.
 
     Returns:
         The table, to pass as `table=` to `SqlAlchemyFence` or `AsyncSqlAlchemyFence`.
@@ -59,10 +62,10 @@ def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
     ['trypact_fence']
     """
     extend_alembic()
-    return define_table(metadata, name)
+    return define_table(metadata, name, shard_by=shard_by)
 
 
-def define_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
+def define_table(metadata: MetaData, name: str = "trypact_fence", *, shard_by: str = "") -> Table:
     """Do the work of `fence_table` for a fence's own MetaData, without importing Alembic."""
     schema, _, name = name.rpartition(".")
     listed = ", ".join(f"'{status}'" for status in Status)
@@ -86,6 +89,8 @@ def define_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
         schema=schema or None,
         **TABLE_OPTIONS,
     )
+    if shard_by:
+        add_shard_column(table, shard_by)
     return convertible(keep_private(table), FENCE, CONVERSIONS)
 
 
@@ -102,7 +107,10 @@ class Statements:
         self.mark_cleanup = _mark_cleanup(table, dialect)
         # Without parameters, so that a pipeline does not prepare it.
         empty: ColumnElement[str] = literal_column("''")
-        is_marker = columns.xid == empty, columns.branch_id == empty
+        is_marker = [columns.xid == empty, columns.branch_id == empty]
+        if name := shard_column(table):
+            # The query then needs only one shard.
+            is_marker.append(columns[name].is_(None))
         self.select_id = select(columns.reason).where(*is_marker)
         self.select_id_details = select(columns.details).where(*is_marker)
         self.set_id = _update(table, (*by_key, columns.reason == empty), "reason", "details")
