@@ -40,6 +40,7 @@ func TestOnlyTheStatus429IsARateLimit(t *testing.T) {
 func TestRejectionsOfVitessNameIt(t *testing.T) {
 	for _, message := range []string{
 		"CALL is not supported for sharded keyspace",
+		"[BUG] unrecognized prepare statement: CALL trypact_publish(?, ?, ?)",
 		"vttablet: rpc error: code = Unimplemented desc = Multi-Resultset not supported in stored procedure",
 		"vttablet: rpc error: code = Unknown desc = PROCEDURE vt_bank.trypact_require does not exist (errno 1305)",
 	} {

@@ -5,6 +5,7 @@ import { publish } from "../src/index.js";
 
 for (const message of [
   "CALL is not supported for sharded keyspace",
+  "[BUG] unrecognized prepare statement: CALL trypact_publish(?, ?, ?)",
   "vttablet: rpc error: Multi-Resultset not supported in stored procedure",
   "vttablet: rpc error: PROCEDURE vt_bank.trypact_publish does not exist (errno 1305)",
 ]) {

@@ -16,10 +16,11 @@ import trypact.internal.Payloads;
 public final class Routines {
   // The oldest version of the routines with which all features of this library work.
   public static final String VERSION = "8";
-  // Vitess rejects a CALL on shards and a routine's result, and its gateway installs no routine.
+  // Vitess rejects a prepared or sharded CALL and a routine's result, and installs no routine.
   private static final Pattern VITESS_REJECTION =
       Pattern.compile(
-          "CALL is not supported for sharded|Multi-Resultset not supported|vttablet: .*errno 1305");
+          "CALL is not supported for sharded|Multi-Resultset not supported|vttablet: .*errno 1305"
+              + "|unrecognized prepare statement: CALL");
 
   @SuppressWarnings("serial")
   public static final class Outdated extends SQLException {

@@ -91,6 +91,7 @@ class FailuresTest {
     for (String message :
         List.of(
             "CALL is not supported for sharded keyspace",
+            "[BUG] unrecognized prepare statement: CALL trypact_publish(?, ?, ?)",
             "vttablet: rpc error: Multi-Resultset not supported in stored procedure",
             "vttablet: rpc error: PROCEDURE vt_bank.trypact_require does not exist (errno 1305)")) {
       SQLException error = Routines.withRemedy(new SQLException(message));
