@@ -10,6 +10,7 @@ import pytest
 import trypact
 from sqlalchemy import make_url
 from trypact import errors
+from trypact._client.routes import embedded_at
 from trypact._web import journal_check
 from trypact.fence import ExternalFence, SqlAlchemyFence
 from trypact_coordinator.embedded.journal_place import place_beside_fence
@@ -153,7 +154,9 @@ async def test_coordinator_stops_when_a_later_migration_adds_the_fence_beside_it
         assert await place_beside_fence(site.journal) is None
         fence.create_tables()
 
-        await until(lambda: not site.own_address)
+        # A stopping coordinator has no own address, but still answers at the shared one.
+        await until(lambda: embedded_at(site.address).problem)
+        assert not site.own_address
         await until(is_refused)
     assert "the embedded coordinator has stopped" in caplog.text
 

@@ -310,8 +310,9 @@ async def test_worker_with_a_locked_journal_uses_its_holder_and_then_replaces_it
             site.books.pay("1")
             await view(pact, "webhook", "1")
 
-            assert site.own_address
             await until(lambda: site.books.orders() == {"1": "paid"})
+            # The shared address answers before the start of the term has ended.
+            await until(lambda: site.own_address)
 
 
 async def test_forked_child_does_not_keep_the_journal_locked(
@@ -366,8 +367,10 @@ async def test_coordinator_surrounds_the_lifespan_and_stops_without_its_queued_c
         late = trypact.message("shop.mail", {"xid": "1"})
         await pact.client.execute("late", [late], xid="late", wait_until="decided")
 
+    # The thread of an earlier test's coordinator may still be ending.
+    earlier = set(threading.enumerate())
     app, pact = site.application(lifespan)
-    assert "trypact-coordinator" not in [each.name for each in threading.enumerate()]
+    assert "trypact-coordinator" not in {each.name for each in {*threading.enumerate()} - earlier}
     async with app.router.lifespan_context(app):
         assert installations[0]
 
@@ -452,12 +455,15 @@ async def test_coordinator_changes_no_setting_of_the_process_and_logs_through_lo
     def settings() -> object:
         return (
             [signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)],
-            (gc.get_threshold(), gc.get_freeze_count()),
+            gc.get_threshold(),
             resource.getrlimit(resource.RLIMIT_NOFILE),
             (structlog.is_configured(), list(logging.root.handlers), dict(os.environ)),
         )
 
     monkeypatch.delattr(os, "umask")
+    # The number of frozen objects would show nothing, because it falls when one of them is freed.
+    monkeypatch.delattr(gc, "freeze")
+    monkeypatch.delattr(gc, "unfreeze")
     caplog.set_level(logging.INFO, "trypact.coordinator")
     with structlog.testing.capture_logs() as structured:
         before = settings()
@@ -591,12 +597,14 @@ async def test_coordinator_of_another_machine_becomes_a_finding_when_it_stays(
 
     extend = other_machines.extend_overlap
     monkeypatch.setattr(other_machines, "extend_overlap", extend_overlap)
-    # Nothing listens at its address on this machine.
+    # Nothing listens at its address on this machine. Its lease is long, because the start of a
+    # worker blocks its event loop.
     replica = Settings(
         journal=cluster.journal,
         listen="127.0.0.1:0",
         advertise=free_address(),
         owner="replica",
+        lease_ms=30_000,
         admin_socket=OFF,
     )
     async with bootstrap.running(replica):
