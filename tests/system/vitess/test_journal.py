@@ -202,9 +202,9 @@ async def test_start_rejects_a_table_in_the_other_keyspace(
 async def test_start_rejects_wrong_urls(keyspaces: Keyspaces, opener: Opener) -> None:
     plain = f"vitess://vitess@127.0.0.1:{keyspaces.leases.primary.mysql.port}/vt_journal"
     for url, problem in (
-        (keyspaces.cluster.url("journal"), "is Vitess, so the URL must begin with vitess://"),
+        (keyspaces.cluster.url("journal"), "must begin with vitess:// for Vitess"),
         (keyspaces.url.replace("/journal", "/history"), "is not an unsharded keyspace"),
-        (plain, "is not Vitess, so the URL must begin with mysql://"),
+        (plain, "with mysql:// for other servers"),
     ):
         with pytest.raises(JournalUnavailable, match=problem):
             await opener(url).open("a")

@@ -28,7 +28,6 @@ from trypact_coordinator.journal.mysql.connection import (
 from trypact_coordinator.journal.mysql.oceanbase import OceanBaseConnection, is_oceanbase
 from trypact_coordinator.journal.mysql.url import parse_url
 from trypact_coordinator.journal.schema import load_queries
-from trypact_coordinator.journal.url import is_vitess
 
 SQL = {name: query.encode() for name, query in load_queries("mysql").items()}
 SQL["renew"] = SQL["save_heartbeat"] + b";" + SQL["read_members"]
@@ -37,6 +36,8 @@ SQL["renew"] = SQL["save_heartbeat"] + b";" + SQL["read_members"]
 _AVOID_S = 30
 _NO_DATABASE, _NO_TABLE = 1049, 1146
 _NO_FREE_CONNECTION = (1040, 1203, 1226)
+# MySQL and Vitess reject the first query of each other's sessions.
+_SCHEMES = "The URL must begin with vitess:// for Vitess, and with mysql:// for other servers"
 
 # The server's defaults must not change the meaning of a query. Each is set if the server has it.
 SESSION = {
@@ -162,9 +163,8 @@ class MysqlDatabase(Database):
                 _, variables, status, active = await connection.results(
                     self.sql["describe_server"], {"variables": _VARIABLES}
                 )
-            except StatementRejected:
-                await self._require_scheme(host)
-                raise
+            except StatementRejected as error:
+                raise StatementRejected(f"{error}. {_SCHEMES}") from error
             connection.variables = found = dict((*variables, *status))
             if connection.is_galera and not _has_quorum(found):
                 why = f"{host} is not part of the primary component of its Galera cluster"
@@ -185,21 +185,6 @@ class MysqlDatabase(Database):
             if await is_oceanbase(connection):
                 return OceanBaseConnection(driver, self, host)
         return connection
-
-    async def _require_scheme(self, host: str) -> None:
-        """Raise JournalUnavailable unless the URL begins with vitess:// exactly for Vitess.
-
-        The check uses a variable that only Vitess has, because Vitess can report any version.
-        """
-        driver = await self._log_in(host, "trypact check")
-        async with MysqlConnection(driver, self, host) as connection:
-            try:
-                await connection.run(b"SELECT @@transaction_mode")
-                server, scheme = "is Vitess", "vitess://"
-            except StatementRejected:
-                server, scheme = "is not Vitess", "mysql://"
-        if is_vitess(self.url) != is_vitess(scheme):
-            raise JournalUnavailable(f"{host} {server}, so the URL must begin with {scheme}")
 
     async def _log_in(self, host: str, application_name: str) -> asyncmy.Connection:
         name, port = self._url.hosts[host]

@@ -38,7 +38,7 @@ class GroupSearch:
         self._read = read
         self._where = where
 
-    async def page_query(self, parameters: dict[str, Any], query: str = "find") -> str:
+    async def page_query(self, parameters: dict[str, Any], query: str) -> str:
         """Return a named query for a page, and add its further parameters."""
         names = await self._names_in_groups()
         phases = [_IN_FLIGHT]

@@ -152,11 +152,6 @@ SELECT created_at, xid, state, last_event_at, initiator, trim(participants), spe
 FROM transactions FORCE INDEX (PRIMARY)
 WHERE xid IN (%(xids)s) AND due_at IS NULL AND last_event_at < %(before)s AND cause IS NULL;
 
--- name: save_outcomes
--- Vitess rejects an assignment to the xid.
-INSERT INTO outcomes (xid, state, last_event_at, initiator, participants, spec, progress)
-VALUES %(outcomes)s ON DUPLICATE KEY UPDATE state = state;
-
 -- name: prune
 DELETE /*+ INDEX(transactions PRIMARY) */ FROM transactions
 WHERE xid IN (%(xids)s) AND due_at IS NULL;

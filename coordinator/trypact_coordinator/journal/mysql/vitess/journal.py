@@ -12,13 +12,11 @@ from trypact_coordinator.audit import AuditEntry, AuditRow
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, OwnershipLost
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.journal.mysql.journal import MysqlJournal
-from trypact_coordinator.journal.mysql.search import GroupSearch
 from trypact_coordinator.journal.mysql.vitess.database import VitessDatabase
 from trypact_coordinator.journal.mysql.vitess.writer import VitessWriter, missing_marks
 from trypact_coordinator.journal.outcome import OutcomeRow, outcome_rows
 from trypact_coordinator.journal.row import Row
 from trypact_coordinator.journal.sql_journal import Pool
-from trypact_coordinator.journal.transaction_query import SqlFilter
 from trypact_coordinator.ports import WriteStatus
 
 # A statement may delete 10,000 rows, and a transaction can have about 500 attachments.
@@ -114,13 +112,6 @@ class VitessJournal(MysqlJournal):
 
         await self.fetch(query, parameters)
         return await self._when_unlocked(lambda: self._writer.with_lease(read))
-
-    async def _search_in_groups(
-        self, where: SqlFilter, parameters: dict[str, Any], has_rows: bool
-    ) -> str:
-        # Vitess cannot plan the count of a sorted join.
-        query = "find" if has_rows else "find_unsorted"
-        return await GroupSearch(self._sql, self.search, where).page_query(parameters, query)
 
     async def fetch(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
         if query == "closed_before":
