@@ -225,12 +225,23 @@ async def test_embedded_coordinator_recognises_a_fence_in_the_keyspace_of_its_jo
     assert keyspaces.sql(place.query) == [(place.answer,)]
 
 
+@pytest.mark.parametrize("lost", [None, "term", "marks"])
 async def test_suite_rejects_a_journal_that_has_been_used(
-    keyspaces: Keyspaces, opener: Opener
+    keyspaces: Keyspaces, opener: Opener, lost: str | None
 ) -> None:
     await opened(opener, "a")
-    with pytest.raises(UnsuitableDatabase):
+    if lost:
+        keyspaces.sql(f"DELETE FROM {lost}")
+    with pytest.raises(UnsuitableDatabase, match="has been used"):
         await asyncio.to_thread(ScratchKeyspace([keyspaces.url]).__enter__)
+
+
+def test_suite_rejects_a_further_url_with_other_tables(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    other = f"mysql://vitess@127.0.0.1:{keyspaces.leases.primary.mysql.port}/_vt"
+    with pytest.raises(UnsuitableDatabase, match="/_vt has other tables"):
+        ScratchKeyspace([keyspaces.url, other]).__enter__()
 
 
 @pytest.mark.parametrize("query", ["stored", "stored_versions", "decisions"])
