@@ -2,8 +2,8 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -103,6 +103,25 @@ def kill_transactions(shard: Shard) -> None:
     )
     assert sessions
     on_server(shard, *(f"KILL {session}" for (session,) in sessions))
+
+
+def switch_over(cluster: VitessCluster, shard: Shard, tablet: Tablet) -> None:
+    name = f"{shard.keyspace}/{shard.name}"
+    cluster.control("PlannedReparentShard", f"--new-primary={tablet.alias}", name)
+    cluster.wait_for(shard)
+
+
+def before_marks(journal: Journal, action: Callable[[], Awaitable[object]]) -> None:
+    """Run an action after the next batch has read the marks, and before it writes them."""
+    writer = journal._writer
+
+    async def lost_marks() -> str:
+        del writer._lost_marks
+        lost = await writer._lost_marks()
+        await action()
+        return lost
+
+    writer._lost_marks = lost_marks
 
 
 @contextmanager
@@ -310,13 +329,12 @@ async def test_audited_record_is_retried_when_a_shard_cannot_prepare_it(
     """A tablet rejects it with the same error while a resharding switches its traffic."""
     journal, _ = await opened(opener, "a")
     await store(journal, [record := created("x")])
-    paused, shard, control = write(pause(record)), keyspaces.shards[1], keyspaces.cluster.control
+    paused, shard, cluster = write(pause(record)), keyspaces.shards[1], keyspaces.cluster
 
     def promote(tablet: Tablet, policy: str) -> None:
         """A tablet reads the policy only when it becomes the primary."""
-        control("SetKeyspaceDurabilityPolicy", f"--durability-policy={policy}", "history")
-        control("PlannedReparentShard", f"--new-primary={tablet.alias}", f"history/{shard.name}")
-        keyspaces.cluster.wait_for(shard)
+        cluster.control("SetKeyspaceDurabilityPolicy", f"--durability-policy={policy}", "history")
+        switch_over(cluster, shard, tablet)
 
     promote(shard.replica, "none")
     try:
@@ -424,6 +442,32 @@ async def test_heartbeats_continue_while_a_batch_waits_for_a_shard(
         await journal.cluster.renew()
         assert not storing.done()
     await storing
+
+
+@pytest.mark.parametrize("is_idle", [True, False])
+async def test_coordinator_confirms_a_new_primary_of_the_leases(
+    keyspaces: Keyspaces, opener: Opener, is_idle: bool
+) -> None:
+    """Otherwise the next coordinator that starts would report a loss."""
+    (journal, _), leases = await opened(opener, "a"), keyspaces.leases
+
+    async def has_written() -> bool:
+        with suppress(JournalUnavailable):
+            await (journal.cluster.renew() if is_idle else store(journal, [created("x")]))
+            return True
+        return False
+
+    switch_over(keyspaces.cluster, leases, leases.replica)
+    try:
+        await until(has_written)
+        timelines = keyspaces.sql("SELECT timeline FROM coordinators")
+        assert timelines == leases.replica.mysql.execute("SELECT @@server_uuid")
+        successor, term = await opened(opener, "b")
+    finally:
+        switch_over(keyspaces.cluster, leases, leases.primary)
+
+    assert not term.loss
+    assert not successor._writer.suspects_loss
 
 
 # ---------------------------------------------------------------- reads

@@ -29,8 +29,16 @@ from trypact_coordinator.journal.mysql.oceanbase import OceanBaseConnection, is_
 from trypact_coordinator.journal.mysql.url import parse_url
 from trypact_coordinator.journal.schema import load_queries
 
-SQL = {name: query.encode() for name, query in load_queries("mysql").items()}
-SQL["renew"] = SQL["save_heartbeat"] + b";" + SQL["read_members"]
+
+def encoded(queries: Mapping[str, str]) -> dict[str, bytes]:
+    """Return named queries as bytes, with the combinations that take one request."""
+    sql = {name: query.encode() for name, query in queries.items()}
+    sql["renew"] = sql["save_heartbeat"] + b";" + sql["read_members"]
+    sql["read_stored"] = sql["stored_writes"] + b";" + sql["pruned_xids"]
+    return sql
+
+
+SQL = encoded(load_queries("mysql"))
 
 # A host that has failed is tried last for this time.
 _AVOID_S = 30

@@ -3,10 +3,18 @@
 -- `transactions` and `outcomes` must be one route, or it could miss a row that is being pruned.
 
 -- name: write_lease
--- This must be a commit's first statement, so that the shard with the lease commits first.
+-- It must be the first statement, so that its shard commits first. vtgate moves a session to a new
+-- primary without an error, so this query and the next one fail until its timeline is confirmed.
 UPDATE coordinators SET writes = %(number)s
-WHERE epoch = %(lease_epoch)s AND writes >= %(acknowledged)s AND writes < %(number)s;
+WHERE epoch = %(lease_epoch)s AND writes >= %(acknowledged)s AND writes < %(number)s
+    AND timeline = @@server_uuid;
 SELECT (SELECT 1 UNION ALL SELECT 1 FROM DUAL WHERE row_count() = 0);
+
+-- name: save_heartbeat
+UPDATE heartbeats SET number = %(number)s, health = %(health)s
+WHERE epoch = %(lease_epoch)s AND number BETWEEN %(last)s AND %(number)s AND (
+    SELECT writes FROM coordinators WHERE epoch = %(lease_epoch)s AND timeline = @@server_uuid
+) IS NOT NULL;
 
 -- name: wait_for_locks
 SET innodb_lock_wait_timeout = 10;

@@ -9,7 +9,7 @@ from asyncmy.errors import MySQLError
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.clustered.database import Row
 from trypact_coordinator.journal.mysql.connection import MysqlConnection
-from trypact_coordinator.journal.mysql.database import SESSION, SQL, MysqlDatabase
+from trypact_coordinator.journal.mysql.database import SESSION, MysqlDatabase, encoded
 from trypact_coordinator.journal.schema import Upgrade, load_queries
 from trypact_coordinator.logs import Logger
 
@@ -41,8 +41,7 @@ def _with_backticks(sql: str) -> str:
 
 
 QUERIES = {name: _with_backticks(sql) for name, sql in load_queries("mysql", "vitess").items()}
-_SQL = SQL | {name: query.encode() for name, query in QUERIES.items()}
-# Only these of MySQL's session settings are sent, because Vitess ignores or rejects the others.
+# Vitess ignores or rejects the other settings.
 _SESSION = {
     "sql_mode": "'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'",
     **{name: SESSION[name] for name in ("autocommit", "sql_safe_updates", "sql_big_selects")},
@@ -87,7 +86,7 @@ class VitessConnection(MysqlConnection):
 class VitessDatabase(MysqlDatabase):
     """Connects to one address of vtgate. Its server is the primary of the URL's keyspace."""
 
-    sql = _SQL
+    sql = encoded(QUERIES)
     _session = _SESSION
 
     @classmethod
