@@ -289,6 +289,35 @@ async def test_batch_stores_nothing_when_the_lock_on_its_lease_was_lost(
     assert keyspaces.stored_xids() == [[], []]
 
 
+async def test_record_is_not_rejected_when_its_marks_were_taken_over(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+
+    async def depose() -> None:
+        kill_transactions(keyspaces.leases)
+        await end_lease(successor, term)
+        await successor.cluster.take_over(99)
+
+    before_marks(holder, depose)
+    with pytest.raises(OwnershipLost):
+        await holder.append([write(created("x"))])
+
+
+async def test_xid_that_is_pruned_during_a_batch_is_not_begun_again(opener: Opener) -> None:
+    (journal, _), (other, _) = await opened(opener, "a"), await opened(opener, "b")
+    await store_closed(other, created("x"))
+    # As when vtgate has not applied the journal's isolation level.
+    await journal._writer.run(b"SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ", None)
+
+    async def prune() -> None:
+        assert (await other.prune(2 * T0, 99)).count == 1
+
+    before_marks(journal, prune)
+
+    assert (await journal.append([write(created("x"))])).statuses == (WriteStatus.CONFLICT,)
+
+
 @pytest.mark.parametrize("failing", [0, 1])
 async def test_retry_completes_a_batch_that_a_shard_has_lost(
     keyspaces: Keyspaces, opener: Opener, failing: int

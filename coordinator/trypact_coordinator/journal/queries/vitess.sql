@@ -105,7 +105,7 @@ SELECT epoch, number FROM last_marks WHERE number >= 0;
 SELECT epoch, count(*), min(number) FROM marks GROUP BY epoch;
 
 -- name: is_marked
--- A locking read returns the current row, instead of the row in the transaction's snapshot.
+-- For the lock, see `pruned_xids`.
 SELECT 1 FROM last_marks WHERE epoch = %(epoch)s LOCK IN SHARE MODE;
 
 -- name: newest_marked_epoch
@@ -133,6 +133,11 @@ INSERT INTO shards (id, holder) VALUES %(shards)s ON DUPLICATE KEY UPDATE id = i
 UPDATE /*+ INDEX(marks marks_epoch) */ marks SET is_taken_over = true WHERE epoch IN (%(holders)s);
 UPDATE shards FORCE INDEX (PRIMARY) SET holder = %(lease_epoch)s
 WHERE id IN (%(shards)s) AND holder IN (%(holders)s);
+
+-- name: pruned_xids
+-- The lock makes it read past the snapshot of `stored_marks`. A shard may have one, because vtgate
+-- can be set to ignore READ COMMITTED, and omits it if the server of the leases has that default.
+SELECT xid FROM outcomes WHERE xid IN (%(first_xids)s) LOCK IN SHARE MODE;
 
 -- name: empty_shards
 SELECT id FROM shards WHERE id IN (%(shards)s) AND id NOT IN (

@@ -15,7 +15,7 @@ from itertools import count
 from typing import Any, cast
 
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
-from trypact_coordinator.journal.clustered.database import Connection, Row
+from trypact_coordinator.journal.clustered.database import Connection, InvalidRecord, Row
 from trypact_coordinator.journal.location import Location
 from trypact_coordinator.journal.mysql.vitess.database import VitessConnection
 from trypact_coordinator.journal.mysql.vitess.layout import MARKS, require_layout
@@ -93,7 +93,11 @@ class VitessWriter(MysqlWriter):
         if lost := await self._lost_marks():
             raise _ShardIsBehind(lost)
         self._written_mark = self.commits
-        await self.run_named("advance_marks", slot=self._slot, number=self.commits)
+        try:
+            await self.run_named("advance_marks", slot=self._slot, number=self.commits)
+        except InvalidRecord as error:
+            # Another coordinator has taken the marks over; the records are not at fault.
+            raise OwnershipLost from error
 
     async def _lost_marks(self) -> str:
         """Describe an acknowledged commit that a shard lacks; "" if there is none."""
