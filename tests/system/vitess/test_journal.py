@@ -5,6 +5,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import batched
 from pathlib import Path
 
 import pytest
@@ -543,6 +544,20 @@ async def test_reads_exceed_the_limits_of_one_result(keyspaces: Keyspaces, opene
 
     assert len(await journal.fetch("instances", {})) == 10_500
     assert len(await journal.fetch("attachments", {"xid": "x"})) == 20
+
+
+async def test_pruning_exceeds_the_rows_that_one_statement_may_delete(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    journal, _ = await opened(opener, "a")
+    labels = tuple((f"key{number}", "value") for number in range(limits.LABELS_MAX))
+    for numbers in batched(range(1_300), 100, strict=True):
+        await store(journal, records := [created(f"x{n}", labels=labels) for n in numbers])
+        await store(journal, records := list(map(decided, records)))
+        await store(journal, map(closed, records))
+
+    assert (await journal.prune(2 * T0, 2_000)).count == 1_300
+    assert keyspaces.sql("SELECT count(*) FROM labels") == [(0,)]
 
 
 async def test_record_above_the_size_of_a_message_does_not_block_others(opener: Opener) -> None:

@@ -170,6 +170,9 @@ DELETE /*+ INDEX(transactions PRIMARY) */ FROM transactions
 WHERE xid IN (%(xids)s) AND due_at IS NULL;
 DELETE /*+ INDEX(labels PRIMARY) */ FROM labels WHERE xid IN (%(xids)s);
 
+-- name: xids_with_attachments
+SELECT DISTINCT xid FROM attachments WHERE xid IN (%(xids)s);
+
 -- name: prune_attachments
 DELETE /*+ INDEX(attachments PRIMARY) */ FROM attachments WHERE xid IN (%(xids)s)
     AND NOT EXISTS (SELECT 1 FROM transactions t WHERE t.xid = attachments.xid);

@@ -19,8 +19,8 @@ from trypact_coordinator.journal.row import Row
 from trypact_coordinator.journal.sql_journal import Pool
 from trypact_coordinator.ports import WriteStatus
 
-# A statement may delete 10,000 rows, and a transaction can have about 500 attachments.
-_XIDS_IN_DELETE = 16
+# A statement may delete 10,000 rows. A transaction can have 16 labels and about 500 attachments.
+_XIDS_IN_DELETE = {"prune": 512, "prune_attachments": 16}
 _RECONNECT_POLL_S = 0.05
 
 
@@ -49,14 +49,13 @@ class VitessJournal(MysqlJournal):
     async def _replace_with_outcomes(self, closed: Sequence[OutcomeRow]) -> None:
         outcomes = [astuple(row) for row in outcome_rows(closed)]
         xids = [row.xid for row in closed]
-        parts = batched(xids, _XIDS_IN_DELETE, strict=False)
-        await self.commit(
-            [
-                ("save_outcomes", {"outcomes": outcomes}),
-                ("prune", {"xids": xids}),
-                *(("prune_attachments", {"xids": list(part)}) for part in parts),
-            ]
-        )
+        attached = [xid for (xid,) in await self.fetch("xids_with_attachments", {"xids": xids})]
+        deletes = [
+            (query, {"xids": list(part)})
+            for query, keys in (("prune", xids), ("prune_attachments", attached))
+            for part in batched(keys, _XIDS_IN_DELETE[query], strict=False)
+        ]
+        await self.commit([("save_outcomes", {"outcomes": outcomes}), *deletes])
 
     # ------------------------------------------------------------ heartbeats
     # Heartbeats need only the keyspace of the leases. Otherwise a failover or a resharding would
