@@ -8,9 +8,15 @@ from functools import partial
 from itertools import batched
 from pathlib import Path
 
+import httpx
 import pytest
+import trypact
 from msgspec.structs import replace
-from trypact._shared.protocol import limits
+from trypact._protocol import limits
+from trypact.fence import sqlite_engine
+from trypact.outbox import EventPublisher
+from trypact_coordinator.bootstrap import running
+from trypact_coordinator.console.pages.transactions import VIEWS
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost, RowLocked
 from trypact_coordinator.embedded.journal_place import place_beside_fence
 from trypact_coordinator.journal import copying, maintenance, open_journal
@@ -30,9 +36,15 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
     write,
 )
 from trypact_coordinator.ports import Journal, Query, Term, WriteStatus
+from trypact_coordinator.settings import Settings
 
-from tests.support.servers.vitess import Shard, Tablet, VitessCluster, sharded_by_hash
-from tests.support.waiting import until, wait_until
+from tests.sdk.outbox.subscribers import Subscriber, publish
+from tests.support.console import Browser, console_of, execute_until_stuck
+from tests.support.harness import SETTINGS, branch, run_harness
+from tests.support.outbox import OutboxDatabase
+from tests.support.servers.process import free_address
+from tests.support.servers.vitess import ONE_SHARD, Shard, Tablet, VitessCluster, sharded_by_hash
+from tests.support.waiting import SECONDS_MAX, until, wait_until
 from tests.system.vitess.keyspaces import SHARDED_TABLES, VSCHEMA, Keyspaces, on_server
 
 pytestmark = [pytest.mark.mysql, pytest.mark.vitess, pytest.mark.soak, pytest.mark.timeout(900)]
@@ -503,21 +515,27 @@ async def test_coordinator_confirms_a_new_primary_of_the_leases(
 # ---------------------------------------------------------------- reads
 
 
-async def test_load_reads_the_row_again_after_a_takeover(opener: Opener) -> None:
-    (holder, _), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_load_reads_the_row_again_when_its_shard_has_changed(
+    opener: Opener, is_deleted: bool
+) -> None:
+    """The reader takes the shard over, or another coordinator does so and deletes it."""
+    (holder, _), (reader, _), (other, _) = [await opened(opener, name) for name in "abc"]
     await store(holder, [first := created("x")])
-    fetch = successor.fetch
+    last, fetch = closed(decided(first)), reader.fetch
 
     async def take_over_before_the_holder_is_read(query, parameters):
         if query == "holder":
             await store(holder, [decided(first)])
+            await store(holder, [last])
             await holder.close()
-            await successor.cluster.take_over(99)
+            await (other if is_deleted else reader).cluster.take_over(99)
+            await other.cluster.delete_empty_shards()
         return await fetch(query, parameters)
 
-    successor.fetch = take_over_before_the_holder_is_read
+    reader.fetch = take_over_before_the_holder_is_read
 
-    assert await successor.load("x") == decided(first).transaction
+    assert await reader.load("x") == last.transaction
 
 
 async def test_identical_reads_do_not_share_a_result(keyspaces: Keyspaces, opener: Opener) -> None:
@@ -564,8 +582,8 @@ async def test_record_above_the_size_of_a_message_does_not_block_others(opener: 
     journal, _ = await opened(opener, "a")
     record = created("large")
     result = bytes(limits.RESULT_BYTES_MAX * 300)
-    branch, *others = record.transaction.branches
-    huge = replace(record.transaction, branches=(replace(branch, result=result), *others))
+    first, *others = record.transaction.branches
+    huge = replace(record.transaction, branches=(replace(first, result=result), *others))
 
     appended = await journal.append([write(replace(record, transaction=huge)), write(created("x"))])
 
@@ -741,3 +759,81 @@ async def test_journal_is_copied_verified_and_pruned(
     assert (counts.transactions, counts.outcomes) == (1, 16)
     await (journal := opener(target)).open("a")
     assert await journal.load("large") == record.transaction
+
+
+async def test_start_adds_the_marks_to_a_journal_from_mysql(keyspaces: Keyspaces) -> None:
+    """Vitess can take over the server of an existing journal."""
+    (shard,) = keyspaces.cluster.add_shards("adopted", ONE_SHARD, semi_sync=False)
+    keyspaces.cluster.wait_for(shard)
+    plain = open_journal(f"mysql://vitess@127.0.0.1:{shard.primary.mysql.port}/vt_adopted")
+    await plain.open("a")
+    await store(plain, [record := created("x")])
+    await plain.close()
+
+    journal = open_journal(keyspaces.url.replace("/journal", "/adopted"), moved=True)
+    try:
+        term = await journal.open("a")
+        await store(journal, [decided(record)])
+        assert not term.loss
+        assert await in_flight(journal, term.shards) == ["x"]
+    finally:
+        await journal.close()
+        keyspaces.cluster.remove_shard(shard)
+
+
+# ---------------------------------------------------------------- coordinators
+
+
+async def test_console_shows_and_repairs_a_stuck_transaction(opener: Opener) -> None:
+    settings = replace(SETTINGS, sweep_every_ms=250, lease_ms=int(SECONDS_MAX * 1000))
+    async with (
+        run_harness(journal=opener(), settings=settings) as harness,
+        console_of(harness) as url,
+        httpx.AsyncClient(base_url=url, timeout=SECONDS_MAX) as client,
+    ):
+        for xid in XIDS:
+            await harness.execute(branch("stock"), xid=xid, labels={"buyer": "ann"})
+        await execute_until_stuck(harness, "late", labels={"buyer": "ann"})
+        browser = Browser(client)
+
+        assert (await browser.open("/")).startswith("1 transaction is stuck")
+        for address in ("/transactions", "/history?label=buyer&value=ann"):
+            assert {"late", *XIDS} <= set((await browser.open(address)).split())
+        for view in VIEWS:
+            page = await browser.open(f"/transactions?view={view}&q=participant%3Dinventory")
+            assert ("late" in page.split()) == (view in ("all", "stuck", "open", "hour")), page
+        assert "order-7" in await browser.open("/transactions?view=all&q=order+7")
+        assert "inventory-1" in await browser.open("/participants")
+        assert harness.server.address in await browser.open("/coordinators")
+
+        done = await browser.submit("/command/skip-branch?xid=late&branch=money", reason="ticket 7")
+
+        assert "The branch was skipped." in await browser.open(done.headers["location"])
+        assert "Skip branch late money ticket 7 done" in await browser.open("/audit")
+
+
+async def test_subscriber_gets_relayed_events_once_and_in_order(
+    keyspaces: Keyspaces, opener: Opener, tmp_path: Path
+) -> None:
+    shop = OutboxDatabase(sqlite_engine(tmp_path / "shop.db"), None)
+    tracking, keys = Subscriber("tracking", tmp_path), XIDS[:4]
+    for key in keys:
+        publish(shop, key, 0, 1, 2)
+    settings = Settings(listen=free_address(), journal=keyspaces.url, admin_socket="off")
+
+    async with (
+        running(settings) as server,
+        trypact.Client(server.address) as client,
+        tracking.participant.serve(coordinator=server.address, grace=0.1) as serving,
+    ):
+        await serving.wait_registered()
+        relay = shop.relay(publisher=EventPublisher(client))
+
+        async def has_delivered() -> bool:
+            await relay.flush()
+            return sum(map(len, tracking.received.values())) >= 3 * len(keys)
+
+        await until(has_delivered, seconds_max=120)
+
+    assert tracking.received == {key: [0, 1, 2] for key in keys}
+    assert all(keyspaces.stored_xids())
