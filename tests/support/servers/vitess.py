@@ -108,7 +108,7 @@ class VitessCluster:
             self._start("vtctld", "--service-map=grpc-vtctld", grpc_port=self._control_port)
             cell = ("AddCellInfo", f"--root=/{_CELL}", f"--server-address={self._etcd}", _CELL)
             _poll(lambda: self.control(*cell))
-            self._gate = self._start(
+            self.gate = self._start(
                 "vtgate",
                 *(f"--cell={_CELL}", f"--cells-to-watch={_CELL}", "--tablet-types-to-wait=PRIMARY"),
                 *(f"--mysql-server-port={self.port}", "--mysql-server-bind-address=127.0.0.1"),
@@ -150,6 +150,20 @@ class VitessCluster:
         )
         self._appoint_primary(shard)
         self.wait_for(shard)
+
+    def fail_over(self, shard: Shard) -> Shard:
+        """Kill a primary for good, promote its replica as VTOrc would, and return the new shard."""
+        assert shard.replica
+        # The new primary commits only if a further replica acknowledges.
+        spare = self._start_tablet(shard.keyspace, shard.name)
+        replicas = "SHOW STATUS LIKE 'Rpl_semi_sync_source_clients'"
+        _poll(lambda: shard.primary.mysql.execute(replicas)[0][1] == "2")
+        shard.primary.mysql.kill()
+        shard.primary.process.kill()
+        primary, name = f"--new-primary={shard.replica.alias}", f"{shard.keyspace}/{shard.name}"
+        _poll(lambda: self.control("EmergencyReparentShard", primary, name))
+        self.wait_for(shard)
+        return Shard(shard.keyspace, shard.name, shard.replica, spare)
 
     def remove_shard(self, shard: Shard) -> None:
         """Stop the servers of a shard that a resharding has replaced."""

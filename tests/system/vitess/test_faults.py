@@ -16,6 +16,7 @@ from threading import Thread
 import pytest
 import trypact
 from trypact.fence import SqlAlchemyFence, postgresql_engine
+from trypact_coordinator.core.transaction import State
 from trypact_coordinator.journal import maintenance
 
 from tests.bench.transfer import accounts
@@ -134,6 +135,13 @@ class Installation:
         shard.primary.mysql.kill()
         self.keyspaces.cluster.restart(shard)
 
+    def fail_over_shard(self, number: int) -> None:
+        shards = self.keyspaces.shards
+        shards[number] = self.keyspaces.cluster.fail_over(shards[number])
+
+    def fail_over_leases(self) -> None:
+        self.keyspaces.leases = self.keyspaces.cluster.fail_over(self.keyspaces.leases)
+
     def lose_coordinator(self, number: int, sent: signal.Signals) -> None:
         """Send a signal, wait for the end of the lease, and restart the process after its exit."""
         process = self.coordinators[number]
@@ -163,6 +171,8 @@ def test_money_is_right_after_a_resharding_and_faults(installation: Installation
         "the resharding to four": keyspaces.reshard,
         "a shard's primary is killed": lambda: installation.kill_primary(keyspaces.shards[1]),
         "the leases' primary is killed": lambda: installation.kill_primary(keyspaces.leases),
+        "a shard's replica is promoted": lambda: installation.fail_over_shard(2),
+        "the leases' replica is promoted": installation.fail_over_leases,
         "a coordinator is killed": lambda: installation.lose_coordinator(0, signal.SIGKILL),
         "a coordinator is paused": lambda: installation.lose_coordinator(1, signal.SIGSTOP),
     }
@@ -181,5 +191,9 @@ def test_money_is_right_after_a_resharding_and_faults(installation: Installation
         accounts.audit(url, transfers.moved[bank])
     assert sorted(xid for shard in stored for xid in shard) == sorted(transfers.outcomes)
     assert all(stored)
+    states = keyspaces.sql(
+        "SELECT xid, state FROM transactions UNION ALL SELECT xid, state FROM outcomes"
+    )
+    assert {xid: State(state).name.lower() for xid, state in states} == transfers.outcomes
     assert keyspaces.sql("SELECT loss, lost_epoch FROM term") == [("", 0)]
     assert asyncio.run(maintenance.verify(keyspaces.url)).problems == ()
