@@ -56,91 +56,86 @@ async def seeded(journal: Journal) -> Journal:
     return journal
 
 
-@pytest.mark.parametrize(
-    ("query", "expected"),
-    [
-        (Query(), "needy broken held done confirming trying"),
-        (Query(state=State.TRYING), "broken held trying"),
-        (Query(state=State.CONFIRMING), "needy confirming"),
-        (Query(state=State.CONFIRMED), "done"),
-        (Query(state=State.CANCELLED), ""),
-        (Query(name="order.cancel"), "held"),
-        (Query(name="order"), ""),
-        (Query(labels=(("order", "17"),)), "trying"),
-        (Query(labels=(("order", "17 b"),)), "done"),
-        (Query(labels=(("order", "1"),)), ""),
-        (Query(labels=(("order", "18,19,,18"),)), "confirming"),
-        (Query(texts=("19",)), "confirming"),
-        (Query(labels=(("order", 'q"\\{},\0'),)), "needy"),
-        (Query(labels=(("region", "eu"),)), "done confirming trying"),
-        (Query(labels=(("region", "eu"),), open=True), "confirming trying"),
-        (Query(labels=(("region", "eu"),), stuck=True), ""),
-        (Query(labels=(("order", 'q"\\{},\0'),), stuck=True), "needy"),
-        (
-            Query(labels=(("region", "eu"),), participant="inventory", paused=False),
-            "done confirming trying",
-        ),
-        (Query(texts=("17",)), "done trying"),
-        (Query(texts=("eu",)), "done confirming trying"),
-        (Query(texts=("held",)), "held"),
-        (Query(texts=("eu",), labels=(("order", "18"),)), "confirming"),
-        (Query(texts=('q"\\{},\0',), stuck=True), "needy"),
-        (Query(xids=("done", "held", "missing")), "held done"),
-        (Query(labels=(("region", "eu"), ("order", "18"))), "confirming"),
-        (Query(participant="warehouse"), "broken"),
-        (Query(participant="ware"), ""),
-        (Query(participant="inventory", state=State.CONFIRMED), "done"),
-        (Query(stuck=True), "needy broken"),
-        (Query(stuck=False), "held done confirming trying"),
-        (Query(stuck=True, state=State.TRYING), "broken"),
-        (Query(paused=True), "held"),
-        (Query(paused=False), "needy broken done confirming trying"),
-        (Query(open=True), "needy broken held confirming trying"),
-        (Query(open=False), "done"),
-        (Query(due_before=T0), "held confirming trying"),
-        (Query(created_after=T0 + 3), "needy broken"),
-        (Query(created_before=T0 + 2), "confirming trying"),
-        (Query(created_after=T0, created_before=T0 + 2), "confirming"),
-        (Query(name="x'; DROP TABLE transactions --"), ""),
-    ],
+# Each query with the xids that it finds in `seeded`. They share one journal, which is slow to open.
+MATCHES = (
+    (Query(), "needy broken held done confirming trying"),
+    (Query(state=State.TRYING), "broken held trying"),
+    (Query(state=State.CONFIRMING), "needy confirming"),
+    (Query(state=State.CONFIRMED), "done"),
+    (Query(state=State.CANCELLED), ""),
+    (Query(name="order.cancel"), "held"),
+    (Query(name="order"), ""),
+    (Query(labels=(("order", "17"),)), "trying"),
+    (Query(labels=(("order", "17 b"),)), "done"),
+    (Query(labels=(("order", "1"),)), ""),
+    (Query(labels=(("order", "18,19,,18"),)), "confirming"),
+    (Query(texts=("19",)), "confirming"),
+    (Query(labels=(("order", 'q"\\{},\0'),)), "needy"),
+    (Query(labels=(("region", "eu"),)), "done confirming trying"),
+    (Query(labels=(("region", "eu"),), open=True), "confirming trying"),
+    (Query(labels=(("region", "eu"),), stuck=True), ""),
+    (Query(labels=(("order", 'q"\\{},\0'),), stuck=True), "needy"),
+    (
+        Query(labels=(("region", "eu"),), participant="inventory", paused=False),
+        "done confirming trying",
+    ),
+    (Query(texts=("17",)), "done trying"),
+    (Query(texts=("eu",)), "done confirming trying"),
+    (Query(texts=("held",)), "held"),
+    (Query(texts=("eu",), labels=(("order", "18"),)), "confirming"),
+    (Query(texts=('q"\\{},\0',), stuck=True), "needy"),
+    (Query(xids=("done", "held", "missing")), "held done"),
+    (Query(labels=(("region", "eu"), ("order", "18"))), "confirming"),
+    (Query(participant="warehouse"), "broken"),
+    (Query(participant="ware"), ""),
+    (Query(participant="inventory", state=State.CONFIRMED), "done"),
+    (Query(stuck=True), "needy broken"),
+    (Query(stuck=False), "held done confirming trying"),
+    (Query(stuck=True, state=State.TRYING), "broken"),
+    (Query(paused=True), "held"),
+    (Query(paused=False), "needy broken done confirming trying"),
+    (Query(open=True), "needy broken held confirming trying"),
+    (Query(open=False), "done"),
+    (Query(due_before=T0), "held confirming trying"),
+    (Query(created_after=T0 + 3), "needy broken"),
+    (Query(created_before=T0 + 2), "confirming trying"),
+    (Query(created_after=T0, created_before=T0 + 2), "confirming"),
+    (Query(name="x'; DROP TABLE transactions --"), ""),
 )
-async def test_find_returns_transactions_matching_all_conditions(
-    seeded: Journal, query: Query, expected: str
-) -> None:
-    page = await seeded.find(query, "", 10)
-    assert [tx.xid for tx in page.transactions] == expected.split()
-    assert page.next_cursor == ""
-    for tx in page.transactions:
-        assert tx == await seeded.load(tx.xid)
 
 
-@pytest.mark.parametrize(
-    "query",
-    [
+async def test_find_returns_transactions_matching_all_conditions(seeded: Journal) -> None:
+    for query, expected in MATCHES:
+        page = await seeded.find(query, "", 10)
+        assert [tx.xid for tx in page.transactions] == expected.split(), query
+        assert page.next_cursor == "", query
+        assert await seeded.count(query, "", 10) == len(page.transactions), query
+        for tx in page.transactions:
+            assert tx == await seeded.load(tx.xid), query
+
+
+async def test_find_pages_contain_every_match_once(seeded: Journal) -> None:
+    queries = (
         Query(),
         Query(open=True),
         Query(stuck=False),
         Query(labels=(("region", "eu"),)),
         Query(participant="inventory"),
-    ],
-)
-@pytest.mark.parametrize("size", [1, 2, 3, 6])
-async def test_find_pages_contain_every_match_once(
-    seeded: Journal, query: Query, size: int
-) -> None:
-    all_matches = await seeded.find(query, "", 100)
-    assert len(all_matches.transactions) > 1
-    xids, cursor = [], ""
-    while True:
-        page = await seeded.find(query, cursor, size)
-        assert 1 <= len(page.transactions) <= size
-        xids += [tx.xid for tx in page.transactions]
-        cursor = page.next_cursor
-        if not cursor:
-            break
-        assert await seeded.count(query, cursor, 100) == len(all_matches.transactions) - len(xids)
-    assert xids == [tx.xid for tx in all_matches.transactions]
-    assert await seeded.count(query, "", 1) == 1
+    )
+    for query, size in product(queries, (1, 2, 3, 6)):
+        matches = [tx.xid for tx in (await seeded.find(query, "", 100)).transactions]
+        assert len(matches) > 1, query
+        xids, cursor = [], ""
+        while True:
+            page = await seeded.find(query, cursor, size)
+            assert 1 <= len(page.transactions) <= size, query
+            xids += [tx.xid for tx in page.transactions]
+            cursor = page.next_cursor
+            if not cursor:
+                break
+            assert await seeded.count(query, cursor, 100) == len(matches) - len(xids), query
+        assert xids == matches, query
+        assert await seeded.count(query, "", 1) == 1, query
 
 
 @pytest.mark.parametrize("ranges_max", [2_000, 1], ids=["by groups", "too many groups"])
@@ -217,10 +212,10 @@ async def test_find_omits_transaction_that_is_no_longer_stuck(journal: Journal) 
     assert (await journal.find(Query(stuck=True), "", 9)).transactions == ()
 
 
-@pytest.mark.parametrize("cursor", ["x", "1", "1:", ":x", "-1:x", "1:x y", "9" * 30 + ":x", "1:é"])
-async def test_find_rejects_invalid_cursor(journal: Journal, cursor: str) -> None:
-    with pytest.raises(InvalidArgument, match="page_token"):
-        await journal.find(Query(), cursor, 10)
+async def test_find_rejects_invalid_cursor(journal: Journal) -> None:
+    for cursor in ("x", "1", "1:", ":x", "-1:x", "1:x y", "9" * 30 + ":x", "1:é"):
+        with pytest.raises(InvalidArgument, match="page_token"):
+            await journal.find(Query(), cursor, 10)
 
 
 async def test_scheduled_transaction_is_found_and_not_counted_as_open(journal: Journal) -> None:
