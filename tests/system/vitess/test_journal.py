@@ -5,21 +5,22 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import batched
+from itertools import batched, combinations, product
 from pathlib import Path
 
 import httpx
 import pytest
 import trypact
 from msgspec.structs import replace
-from trypact._protocol import limits
+from trypact._shared.protocol import limits
 from trypact.fence import sqlite_engine
 from trypact.outbox import EventPublisher
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.console.pages.transactions import VIEWS
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost, RowLocked
+from trypact_coordinator.core.transaction import State
 from trypact_coordinator.embedded.journal_place import place_beside_fence
-from trypact_coordinator.journal import copying, maintenance, open_journal
+from trypact_coordinator.journal import copying, maintenance, open_journal, transaction_query
 from trypact_coordinator.journal.mysql.literals import bind
 from trypact_coordinator.journal.mysql.vitess import layout
 from trypact_coordinator.journal.mysql.vitess.database import QUERIES, VitessDatabase
@@ -28,11 +29,15 @@ from trypact_coordinator.journal_conformance.contract import store_closed
 from trypact_coordinator.journal_conformance.database import ScratchKeyspace, UnsuitableDatabase
 from trypact_coordinator.journal_conformance.fixtures import Opener
 from trypact_coordinator.journal_conformance.sample_transactions import (
+    SECOND,
     T0,
+    backing_off,
     closed,
     created,
     decided,
     large,
+    paused,
+    stuck,
     write,
 )
 from trypact_coordinator.ports import Journal, Query, Term, WriteStatus
@@ -302,21 +307,6 @@ async def test_batch_stores_nothing_when_the_lock_on_its_lease_was_lost(
     assert keyspaces.stored_xids() == [[], []]
 
 
-async def test_record_is_not_rejected_when_its_marks_were_taken_over(
-    keyspaces: Keyspaces, opener: Opener
-) -> None:
-    (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
-
-    async def depose() -> None:
-        kill_transactions(keyspaces.leases)
-        await end_lease(successor, term)
-        await successor.cluster.take_over(99)
-
-    before_marks(holder, depose)
-    with pytest.raises(OwnershipLost):
-        await holder.append([write(created("x"))])
-
-
 async def test_xid_that_is_pruned_during_a_batch_is_not_begun_again(opener: Opener) -> None:
     (journal, _), (other, _) = await opened(opener, "a"), await opened(opener, "b")
     await store_closed(other, created("x"))
@@ -331,19 +321,29 @@ async def test_xid_that_is_pruned_during_a_batch_is_not_begun_again(opener: Open
     assert (await journal.append([write(created("x"))])).statuses == (WriteStatus.CONFLICT,)
 
 
-@pytest.mark.parametrize("failing", [0, 1])
-async def test_retry_completes_a_batch_that_a_shard_has_lost(
-    keyspaces: Keyspaces, opener: Opener, failing: int
+async def test_retry_completes_a_batch_that_is_stored_in_part(
+    keyspaces: Keyspaces, opener: Opener
 ) -> None:
     journal, _ = await opened(opener, "a")
+    await store(journal, records := [created(xid) for xid in XIDS[:8]])
+    ((xid, *_), _), writer = keyspaces.stored_xids(), journal._writer
+    batch = [write(each) for each in (*map(decided, records), *map(created, XIDS[8:]))]
+    advance_marks, decided_before = writer.advance_marks, []
 
-    before_commit(journal, partial(kill_transactions, keyspaces.shards[failing]))
-    await store(journal, map(created, XIDS))
+    async def begin_on_the_first_shard() -> None:
+        """The shards commit in the order of their first statements."""
+        decided_before.append(keyspaces.sql("SELECT 1 FROM transactions WHERE version = 2"))
+        await writer.run_named("progress", xid=xid)
+        await advance_marks()
 
-    first, second = keyspaces.stored_xids()
-    assert first
-    assert second
-    assert sorted(first + second) == sorted(XIDS)
+    writer.advance_marks = begin_on_the_first_shard
+    before_commit(journal, partial(kill_transactions, keyspaces.shards[1]))
+
+    assert set((await journal.append(batch)).statuses) == {APPLIED}
+    assert 0 < len(decided_before[1]) < len(records)
+    assert sorted(keyspaces.sql("SELECT xid, version FROM transactions")) == sorted(
+        (each.record.transaction.xid, each.record.transaction.version) for each in batch
+    )
 
 
 async def test_audit_entry_is_not_stored_without_its_record(
@@ -371,7 +371,7 @@ async def test_audited_record_is_retried_when_a_shard_cannot_prepare_it(
     """A tablet rejects it with the same error while a resharding switches its traffic."""
     journal, _ = await opened(opener, "a")
     await store(journal, [record := created("x")])
-    paused, shard, cluster = write(pause(record)), keyspaces.shards[1], keyspaces.cluster
+    command, shard, cluster = write(pause(record)), keyspaces.shards[1], keyspaces.cluster
 
     def promote(tablet: Tablet, policy: str) -> None:
         """A tablet reads the policy only when it becomes the primary."""
@@ -380,14 +380,14 @@ async def test_audited_record_is_retried_when_a_shard_cannot_prepare_it(
 
     promote(shard.replica, "none")
     try:
-        appended = await journal.append([paused, write(created("y"))])
+        appended = await journal.append([command, write(created("y"))])
         with pytest.raises(JournalUnavailable, match=r"resharding.*semisynchronous replication"):
             await opened(opener, "b")
     finally:
         promote(shard.primary, "semi_sync")
 
     assert appended.statuses == (WriteStatus.LOCKED, APPLIED)
-    assert (await journal.append([paused])).statuses == (APPLIED,)
+    assert (await journal.append([command])).statuses == (APPLIED,)
     assert await targets(journal) == ["x"]
 
 
@@ -536,6 +536,41 @@ async def test_load_reads_the_row_again_when_its_shard_has_changed(
     reader.fetch = take_over_before_the_holder_is_read
 
     assert await reader.load("x") == last.transaction
+
+
+async def test_search_finds_and_counts_with_each_pair_of_conditions(opener: Opener) -> None:
+    """Vitess plans each form of a query in another way."""
+    journal, _ = await opened(opener, "a")
+    begun = [created(x, at=T0 + n, labels=(("shop", f"{n % 2}"),)) for n, x in enumerate(XIDS)]
+    decisions = list(map(decided, begun[:9]))
+    later = [*map(closed, decisions[:4]), *map(stuck, decisions[4:7]), *map(paused, begun[9:12])]
+    later += [backing_off(each, T0 + SECOND) for each in begun[12:14]]
+    for records in (begun, decisions, later):
+        await store(journal, records)
+    stored = (await journal.find(Query(), "", 99)).transactions
+    conditions = {
+        "state": [State.TRYING, State.CONFIRMED, State.CANCELLED],
+        "name": ["order.submit"],
+        "labels": [(("shop", "1"),)],
+        "texts": [("order",)],
+        "xids": [tuple(XIDS[::3])],
+        "participant": ["inventory", "unknown"],
+        "stuck": [True],
+        "paused": [True],
+        "open": [True, False],
+        "scheduled": [True],
+        "created_after": [T0 + 2],
+        "due_before": [T0 + SECOND],
+        "waiting": [True],
+        "held": [True],
+    }
+
+    for names in combinations(conditions, 2):
+        for values in product(*(conditions[name] for name in names)):
+            query = Query(**dict(zip(names, values, strict=True)))
+            expected = [tx for tx in stored if transaction_query.matches(tx, query)][:5]
+            assert list((await journal.find(query, "", 5)).transactions) == expected, query
+            assert await journal.count(query, "", 5) == len(expected), query
 
 
 async def test_identical_reads_do_not_share_a_result(keyspaces: Keyspaces, opener: Opener) -> None:
@@ -719,6 +754,18 @@ async def test_epoch_is_not_used_again_when_the_leases_were_restored(
     assert "the keyspace of its leases lacks" in term.loss
     assert term.epoch > term.lost_epoch == lost_term.epoch
     assert await in_flight(journal, term.shards) == sorted(XIDS)
+
+
+async def test_lease_that_a_restore_brings_back_ends_when_its_marks_were_taken_over(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+    with restored(keyspaces.leases):
+        await end_lease(successor, term)
+        await successor.cluster.take_over(99)
+
+    with pytest.raises(OwnershipLost):
+        await holder.append([write(created("x"))])
 
 
 async def test_start_ends_the_checks_of_terms_without_shards(

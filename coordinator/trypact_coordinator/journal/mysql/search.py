@@ -38,8 +38,8 @@ class GroupSearch:
         self._read = read
         self._where = where
 
-    async def page_query(self, parameters: dict[str, Any], query: str) -> str:
-        """Return a named query for a page, and add its further parameters."""
+    async def page_query(self, parameters: dict[str, Any], has_rows: bool) -> str:
+        """Return the query for a page or only for its count, and add its further parameters."""
         names = await self._names_in_groups()
         phases = [_IN_FLIGHT]
         if names is None:
@@ -48,12 +48,15 @@ class GroupSearch:
         for number, (group, name) in enumerate(names or ()):
             parameters[f"name_{number}"] = name
             ranges.append(("transactions_groups", f"{group} AND name = %(name_{number})s"))
+        if len(ranges) == 1:
+            # Vitess can count the rows of a sorted range across shards only within a union.
+            ranges.append(("transactions_phases", "false"))
         union = " UNION ALL ".join(
             self._sql["find_in_range"].format(index=index, range=condition, **asdict(self._where))
             for index, condition in ranges
         )
-        source = f"({union}) AS found"
-        return self._sql[query].format(source=source, index_condition="true", conditions="true")
+        page = self._sql["find" if has_rows else "find_unsorted"]
+        return page.format(source=f"({union}) AS found", index_condition="true", conditions="true")
 
     async def _names_in_groups(self) -> list[tuple[str, str]] | None:
         """Return the condition of each matching group with each name; None if they are too many."""

@@ -3,8 +3,9 @@
 -- `transactions` and `outcomes` must be one route, or it could miss a row that is being pruned.
 
 -- name: write_lease
--- It must be the first statement, so that its shard commits first. vtgate moves a session to a new
--- primary without an error, so this query and the next one fail until its timeline is confirmed.
+-- This must be a commit's first statement, so that the shard with the lease commits first.
+-- vtgate moves a session to a new primary without an error. So this query and the next one change
+-- no row there until the writer has reconnected, and has confirmed the new timeline.
 UPDATE coordinators SET writes = %(number)s
 WHERE epoch = %(lease_epoch)s AND writes >= %(acknowledged)s AND writes < %(number)s
     AND timeline = @@server_uuid;
@@ -105,7 +106,7 @@ SELECT epoch, number FROM last_marks WHERE number >= 0;
 SELECT epoch, count(*), min(number) FROM marks GROUP BY epoch;
 
 -- name: is_marked
--- For the lock, see `pruned_xids`.
+-- A locking read returns the current row, instead of the row in the transaction's snapshot.
 SELECT 1 FROM last_marks WHERE epoch = %(epoch)s LOCK IN SHARE MODE;
 
 -- name: newest_marked_epoch
@@ -135,8 +136,8 @@ UPDATE shards FORCE INDEX (PRIMARY) SET holder = %(lease_epoch)s
 WHERE id IN (%(shards)s) AND holder IN (%(holders)s);
 
 -- name: pruned_xids
--- The lock makes it read past the snapshot of `stored_marks`. A shard may have one, because vtgate
--- can be set to ignore READ COMMITTED, and omits it if the server of the leases has that default.
+-- Without the lock, a shard in REPEATABLE READ would use the snapshot of `stored_marks`. vtgate can
+-- be set to ignore READ COMMITTED, and omits it if that is the default of the leases' server.
 SELECT xid FROM outcomes WHERE xid IN (%(first_xids)s) LOCK IN SHARE MODE;
 
 -- name: empty_shards
