@@ -156,8 +156,9 @@ class VitessCluster:
         assert shard.replica
         # The new primary commits only if a further replica acknowledges.
         spare = self._start_tablet(shard.keyspace, shard.name)
-        replicas = "SHOW STATUS LIKE 'Rpl_semi_sync_source_clients'"
-        _poll(lambda: shard.primary.mysql.execute(replicas)[0][1] == "2")
+        ((executed,),) = shard.primary.mysql.execute("SELECT @@gtid_executed")
+        has_caught_up = f"SELECT 1 WHERE gtid_subset('{executed}', @@gtid_executed)"
+        _poll(partial(spare.mysql.execute, has_caught_up))
         shard.primary.mysql.kill()
         shard.primary.process.kill()
         primary, name = f"--new-primary={shard.replica.alias}", f"{shard.keyspace}/{shard.name}"
