@@ -82,6 +82,7 @@ async def test_commands_of_the_guide_end_the_return(harness: Harness, refunds: R
     assert refunds.stock == ["try", "confirm"]
 
 
+@pytest.mark.one_case
 @decisions
 @pytest.mark.parametrize("verb", ["local", "external"])
 async def test_decision_is_final_and_no_replay_runs_the_pivot(
@@ -111,6 +112,7 @@ async def test_decision_is_final_and_no_replay_runs_the_pivot(
     assert refunds.runs == runs
 
 
+@pytest.mark.one_case
 @decisions
 @pytest.mark.parametrize("has_succeeded", [True, False])
 @pytest.mark.parametrize("moment", ["before the command", "before the skip"])

@@ -50,6 +50,8 @@ from trypact_coordinator.ports import (
 
 from tests.support.servers.sql import ERRORS, execute
 
+pytestmark = pytest.mark.one_case
+
 SERVERS = ["postgres", "mariadb", "mysql"]
 
 
@@ -309,7 +311,6 @@ async def test_copy_has_same_content_as_journal(
     await journal.close()
 
 
-@pytest.mark.one_case
 @COPIES
 async def test_copy_requires_empty_target_and_no_coordinator(
     url: str, to: str, request: pytest.FixtureRequest, tmp_path: Path
@@ -347,7 +348,6 @@ async def test_verify_works_while_coordinator_runs(url: str) -> None:
     await journal.close()
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("change", "problem"),
     [

@@ -18,7 +18,7 @@ from trypact_coordinator.server.explain.explanation import explain
 from tests.coordinator.sim.deploys import BRANCHES, EFFECTS, LAPSE_S, Site, instance_of, run
 from tests.support.marks import soak_except
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
+pytestmark = [pytest.mark.one_case, pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 on_one_and_three = pytest.mark.parametrize("coordinators", [1, 3])
 
 # Each deploy begins with "old-1" and "old-2", and returns the release that remains.
@@ -59,7 +59,6 @@ async def crashed_canary(site: Site) -> str:
     return "old"
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", soak_except([1, 3], 1))
 @pytest.mark.parametrize("deploy", [rolling_deploy, rollback, stop_and_start, crashed_canary])
 def test_deploy_loses_no_transaction_and_no_message(
@@ -100,7 +99,6 @@ def test_deploy_loses_no_transaction_and_no_message(
     run(scenario, coordinators)
 
 
-@pytest.mark.one_case
 @on_one_and_three
 @pytest.mark.parametrize("successor", ["old-1", "new-1"], ids=["same_address", "new_address"])
 @pytest.mark.parametrize("end", [Site.stop, Site.crash])
@@ -123,7 +121,6 @@ def test_short_gap_between_instances_loses_no_transaction(
     run(scenario, coordinators)
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", soak_except([1, 3], 1))
 @pytest.mark.parametrize("second", [Site.stop, Site.crash])
 @pytest.mark.parametrize("first", [Site.stop, Site.crash])
@@ -183,7 +180,6 @@ def test_restart_loses_no_message_when_a_crashed_canary_has_not_lapsed(
     run(scenario, coordinators)
 
 
-@pytest.mark.one_case
 @on_one_and_three
 @pytest.mark.parametrize("end", [Site.stop, Site.crash])
 def test_messages_wait_while_the_only_new_instance_restarts_beside_an_old_one(
@@ -205,7 +201,6 @@ def test_messages_wait_while_the_only_new_instance_restarts_beside_an_old_one(
     run(scenario, coordinators)
 
 
-@pytest.mark.one_case
 @on_one_and_three
 @pytest.mark.parametrize("is_in_place", [False, True], ids=["new_name", "same_name"])
 def test_messages_wait_during_the_rollback_of_a_topic_until_an_operator_ends_it(

@@ -20,7 +20,7 @@ from tests.coordinator.sim.open_load import SETTINGS, Arrivals, InteractiveArriv
 from tests.coordinator.sim.slow_participants import SlowInstance
 from tests.support.marks import soak_except
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
+pytestmark = [pytest.mark.one_case, pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
 # An eighth of the default concurrency, so that few transactions reach each limit.
 SMALL = replace(SETTINGS, participant_concurrency=32, max_active_transactions=400)
@@ -102,7 +102,6 @@ def check_isolation(neighbour: str, fault: str, rate: float, seed: int) -> None:
     assert max(each.seconds for each in healthy.ended) < HEALTHY_S + delay_max_s, f"seed {seed}"
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize(
     "seeds",
     [[1], pytest.param(range(2, 21), marks=pytest.mark.soak)],
@@ -124,13 +123,11 @@ def test_healthy_transactions_are_neither_rejected_nor_delayed_by_a_neighbour(
         check_isolation(neighbour, fault, rate, seed)
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("seed", soak_except(range(2, 8), 2, 3))
 def test_busy_action_keeps_its_share_beside_two_slow_actions(seed: int) -> None:
     check_isolation("actions", "raises", 5, seed)
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("fault", ["down", "hangs"])
 def test_first_transactions_of_a_tenant_are_admitted_when_a_failing_tenant_has_its_metadata(
     fault: str,
@@ -165,7 +162,6 @@ def test_admission_rejects_the_tenant_that_is_overloaded() -> None:
     assert outcomes.count("REJECTED") > 0.7 * len(outcomes)
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("is_named", [True, False])
 def test_admitted_transactions_are_confirmed_when_many_tenants_overload_their_workers(
     is_named: bool,
@@ -195,7 +191,6 @@ def test_messages_to_many_tenants_that_are_down_leave_memory_for_new_transaction
     run(scenario, participant("down", has_tenants=True), SMALL)
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("fault", ["down", "hangs", "overloaded"])
 def test_sweeper_resumes_delayed_messages_on_time_beside_the_backlog_of_a_neighbour(
     fault: str,
@@ -228,7 +223,6 @@ def test_sweeper_resumes_delayed_messages_on_time_beside_the_backlog_of_a_neighb
     assert max(late_s) < 1.5
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize(
     "actions",
     [["other.pay"], ["bank.pay", "other.pay"], ["bank.pay", "other.pay", "other.pay"]],

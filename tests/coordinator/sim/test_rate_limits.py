@@ -24,7 +24,7 @@ from trypact_coordinator.server.monitoring.alerts import Alerts
 
 from tests.coordinator.sim.providers import HOLD, MAIL, PAGE, PAY, REFUND, Lab, in_lab, run_lab
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.one_case]
 
 # A backlog of ten transactions is a quarter of this memory.
 SMALL = {"max_active_transactions": 40, "participant_concurrency": 8}
@@ -65,7 +65,6 @@ async def test_call_counts_as_the_requests_of_its_action(lab: Lab) -> None:
     assert lab.sent[-1][0] - lab.sent[0][0] > 9.5
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", [1, 2])
 @pytest.mark.parametrize(
     "branch", [REFUND, replace(PAY, after=(), pivot=True)], ids=["message", "pivot"]
@@ -80,7 +79,6 @@ def test_choice_of_a_database_is_free(branch: BranchSpec, coordinators: int) -> 
     run_lab(scenario, coordinators=coordinators)
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("coordinators", "per_second", "count"),
     [(3, 8, 20), (3, 200, 80), pytest.param(8, 8, 100, marks=pytest.mark.soak)],
@@ -122,7 +120,6 @@ async def test_buyer_waits_less_than_two_seconds_beside_bursts_at_all_coordinato
     assert (lab.rejected, lab.turned_away) == (0, {})
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", [1, 2])
 def test_buyers_do_not_starve_calls_with_several_requests(coordinators: int) -> None:
     async def scenario(lab: Lab) -> None:
@@ -177,7 +174,6 @@ async def test_calls_continue_after_the_clock_of_the_journal_was_set_back(lab: L
 # ---------------------------------------------------------------- operators
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", [1, 2])
 def test_pause_covers_queued_calls_and_outlasts_a_restart_and_a_deploy(coordinators: int) -> None:
     async def scenario(lab: Lab) -> None:

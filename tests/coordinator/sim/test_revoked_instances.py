@@ -33,7 +33,7 @@ from trypact_coordinator.transport.loopback import LoopbackTransport
 from tests.support.shared_store import SharedStore
 from tests.support.virtual_loop import StandaloneLoop
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
+pytestmark = [pytest.mark.one_case, pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
 SCOPES = ("participant:bank", "subscriber:paid", "subscriber:salary")
 ACTIONS = (("pay", (Kind.TCC,)), ("note", (Kind.MESSAGE,)))
@@ -232,7 +232,6 @@ async def first_admin_token(scene: Scene) -> Ending:
 ENDINGS = [revocation, revocation_of_admin, expiry, rotation, loss_of_scope, first_admin_token]
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("coordinators", [1, 2])
 @pytest.mark.parametrize("thief_is", ["live", "deregistered", "lapsed"])
 @pytest.mark.parametrize("ending", ENDINGS)
@@ -308,7 +307,6 @@ def test_coordinator_calls_no_instance_whose_token_was_revoked_before_its_start(
     run(scenario, coordinators=1)
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("change", ["token", "first token", "call key", "call key twice"])
 @pytest.mark.parametrize("delay_s", [0, 1.3, 2.4, 4.9])
 def test_call_key_changes_within_ten_seconds_without_a_rejected_call(

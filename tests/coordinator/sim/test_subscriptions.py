@@ -21,7 +21,7 @@ from trypact_coordinator.runtime.jobs import Stage
 
 from tests.coordinator.sim.deploys import LAPSE_S, Site, instance_of, run
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
+pytestmark = [pytest.mark.one_case, pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 on_one_and_three = pytest.mark.parametrize("coordinators", [1, 3])
 
 NEW = BranchSpec("b", Kind.MESSAGE, "", topic="new")

@@ -28,6 +28,8 @@ from tests.support.cleanup import CLOSED, OPEN, SETTLED, UNDONE, Cleaned
 from tests.support.databases import Clock, execute
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.one_case
+
 every_database = on(*DATABASES)
 
 MESSAGE: dict[str, Any] = {"kind": Kind.MESSAGE, "branch_id": "m"}

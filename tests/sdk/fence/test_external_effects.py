@@ -27,6 +27,8 @@ from tests.support.calls import run_call, run_call_async, run_effect
 from tests.support.databases import Clock, RedisStock, StockStore
 from tests.support.servers.redis import RedisServer
 
+pytestmark = pytest.mark.one_case
+
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 DATABASES = ("sqlite", "postgresql", "mariadb", "mysql", "psycopg", "redis", "mongodb")
 

@@ -63,7 +63,7 @@ from tests.support.routines import (
 from tests.support.servers.mysql import MariaDbServer
 from tests.support.servers.postgres import PostgresServer
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.one_case]
 
 # Fixtures.
 server = routine_cases.server

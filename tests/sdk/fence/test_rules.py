@@ -11,7 +11,10 @@ from trypact.errors import Refuse, TryTooLate
 
 from tests.sdk.fence.stock import ALL_FENCES, Shop, in_all_modes, refused_by
 
-pytestmark = pytest.mark.parametrize("shop", in_all_modes(ALL_FENCES), indirect=True)
+pytestmark = [
+    pytest.mark.parametrize("shop", in_all_modes(ALL_FENCES), indirect=True),
+    pytest.mark.one_case,
+]
 
 TRY, CONFIRM, CANCEL, _ = Operation
 

@@ -9,7 +9,10 @@ from trypact.errors import CompletionTooEarly, NotPending, ParticipantError, Ref
 
 from tests.sdk.fence.stock import DATABASES, Shop, in_all_modes, refused_by
 
-pytestmark = pytest.mark.parametrize("shop", in_all_modes(DATABASES), indirect=True)
+pytestmark = [
+    pytest.mark.parametrize("shop", in_all_modes(DATABASES), indirect=True),
+    pytest.mark.one_case,
+]
 
 TRY = Operation.TRY
 MESSAGE = {"kind": Kind.MESSAGE, "action": "inventory.ship"}
@@ -32,7 +35,6 @@ def test_fence_rolls_back_refused_try_and_stores_refusal(shop: Shop) -> None:
     assert shop.stock == (10, 0, 0)
 
 
-@pytest.mark.one_case
 @pytest.mark.parametrize("operation", ["try", "confirm", "cancel"])
 @pytest.mark.parametrize("error", [RuntimeError("a bug"), RetryLater(2.0)], ids=["bug", "later"])
 def test_fence_rolls_back_own_row_after_exception(

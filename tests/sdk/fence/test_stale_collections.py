@@ -32,7 +32,11 @@ from tests.sdk.fence.teams import (
 from tests.support.calls import answer_one
 from tests.support.waiting import SECONDS_MAX
 
-pytestmark = [pytest.mark.long, pytest.mark.parametrize(("orm_name", "name"), ALL)]
+pytestmark = [
+    pytest.mark.one_case,
+    pytest.mark.long,
+    pytest.mark.parametrize(("orm_name", "name"), ALL),
+]
 
 JOIN = "INSERT INTO roster (team_id, player_id) VALUES (1, 2)"
 LEAVE = "DELETE FROM roster"
@@ -326,7 +330,6 @@ def test_lock_after_an_earlier_read_loses_no_member(bank: Bank, key: int) -> Non
     assert bank.value(query) == {1: 1 + 20 + 4, 2: 20 + 3}[key]
 
 
-@pytest.mark.one_case
 def test_own_change_of_a_collection_never_repeats_a_handler_that_holds_the_lock(bank: Bank) -> None:
     def handler(keys: Callable[[], int], orm: Orm, *, lock: bool = False) -> None:
         team = get_team(orm, key := keys(), lock=lock)
@@ -339,7 +342,6 @@ def test_own_change_of_a_collection_never_repeats_a_handler_that_holds_the_lock(
     assert (bank.run(partial(handler, lambda: 2 + bank.runs)), bank.runs) == (Ok(), 3)
 
 
-@pytest.mark.one_case
 def test_collection_that_the_handler_has_not_read_causes_no_second_run(bank: Bank) -> None:
     def handler(orm: Orm) -> None:
         team = get_team(orm)
@@ -359,7 +361,6 @@ def use_snapshots(bank: Bank) -> None:
         connections.settings[bank.store.alias]["OPTIONS"]["isolation_level"] = "repeatable read"
 
 
-@pytest.mark.one_case
 def test_handler_with_its_own_locks_runs_at_most_twice_on_a_busy_collection(bank: Bank) -> None:
     """On MySQL, the first read begins the snapshot, which each wait for a lock makes old."""
     runs: Counter[str] = Counter()
@@ -386,7 +387,6 @@ def lock_player(orm: Orm, key: int, **options: bool) -> Any:
     return players.select_for_update(**options).get(pk=key)
 
 
-@pytest.mark.one_case
 def test_rerun_waits_only_for_the_locks_of_the_first_run_and_in_their_order(
     bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -439,7 +439,6 @@ def test_collections_with_a_common_member_and_a_common_gap_cause_no_deadlock(ban
     assert (run_concurrently(bank, handler, 12), bank.runs) == ([Ok()] * 12, 12)
 
 
-@pytest.mark.one_case
 def test_owner_can_be_deleted_after_a_change_of_its_collection(bank: Bank) -> None:
     def handler(orm: Orm) -> None:
         team = get_team(orm, 2, lock=True)
@@ -464,7 +463,6 @@ def test_deletion_of_an_owner_misses_no_new_member(bank: Bank) -> None:
     assert (bank.run(handler), paid) == (Ok(), [1, 2])
 
 
-@pytest.mark.one_case
 def test_own_error_ends_the_reruns_of_a_handler_that_uses_another_owner_each_time(
     bank: Bank,
 ) -> None:

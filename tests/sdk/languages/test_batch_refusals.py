@@ -116,6 +116,7 @@ SCENARIOS = (
 )
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize(
     "library",

@@ -43,6 +43,7 @@ def test_new_tables_are_granted_to_services_and_to_no_public_role(login, install
     assert grantees(login("owner")) == [PRIVATE]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("install", UPGRADES)
 def test_upgrade_revokes_public_roles_once_and_keeps_a_later_grant(login, install):
     url = login("owner")
@@ -113,6 +114,7 @@ def test_visitor_can_neither_read_nor_change_the_fence_through_the_routines(logi
                 call(visitor)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("role", ["owner", "billing", "member", "leased_login", "shop"])
 async def test_service_uses_all_tables_with_its_own_role(login, role):
     script(login("owner"))
