@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from trypact._call import IncomingCall, Ok, Refused
+from trypact._database import retries
 from trypact._enums import Kind, Operation
 from trypact.errors import Refuse, SkippedBeforeCompletion
-from trypact.fence import Fence
 from trypact.fence import _rules as rules
 from trypact.fence._columns import decode_row, encode_row
 from trypact.fence._rules import Claim, SkipResult
@@ -120,13 +120,13 @@ class Race:
         event = threading.Event()
         if isinstance(store, MongoStock):
             # The fence pauses after each write conflict.
-            sleep = Fence._sleep
+            sleep = retries.sleep
 
-            def pause(fence: Fence, seconds: float) -> None:
+            def pause(seconds: float, *, is_async: bool) -> None:
                 event.set()
-                sleep(fence, seconds)
+                sleep(seconds, is_async=is_async)
 
-            patch.setattr(Fence, "_sleep", pause)
+            patch.setattr(retries, "sleep", pause)
             return event
         # Neither Redis nor the handler of an external effect holds a lock.
         if isinstance(store, RedisStock) or (
