@@ -142,6 +142,15 @@ def test_refusal_is_no_answer_unless_it_is_stored(bank: Bank) -> None:
         bank.answer(Refuse("NO_FUNDS"))
 
 
+def test_refusal_is_no_answer_if_a_hook_refuses_its_transaction(bank: Bank) -> None:
+    bank.later_errors = [Refuse("CLOSED")]
+
+    with pytest.raises(Refuse, match="CLOSED"):
+        bank.answer(Refuse("NO_FUNDS"))
+
+    assert (bank.answer(), bank.committed_runs()) == (Ok(), [2])
+
+
 def test_function_that_must_run_once_gets_retries_only_for_its_refusal(bank: Bank) -> None:
     def run(error: Exception) -> Answer:
         bank.errors = [error]
