@@ -11,16 +11,18 @@ from typing import Any
 import pytest
 import trypact
 from pymongo import AsyncMongoClient, InsertOne, MongoClient, WriteConcern
-from pymongo.errors import DuplicateKeyError, ExecutionTimeout, PyMongoError
-from trypact._call import PENDING, Ok, Refused
+from pymongo.errors import DuplicateKeyError, ExecutionTimeout, OperationFailure, PyMongoError
+from trypact._call import PENDING, IncomingCall, Ok, Refused
+from trypact._database import retries
 from trypact._database.errors import is_lock_timeout
+from trypact._enums import Kind, Operation
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError, Refuse, RetryLater
-from trypact.fence import AsyncMongoFence, MongoFence, allow_other_connections
+from trypact.fence import AsyncMongoFence, ExternalFence, MongoFence, allow_other_connections
 from trypact.testing import conformance
 
 from tests.sdk.fence.old_rows import on, pending
 from tests.sdk.fence.stock import MONGODB, Gate, Shop, refused_by
-from tests.support.calls import run_effect
+from tests.support.calls import run_call, run_effect
 from tests.support.cli import run_process
 from tests.support.mongodb_stock import finish
 from tests.support.servers.mongodb import MongoServer, ReplicaSet
@@ -351,6 +353,52 @@ def test_call_waits_for_the_running_call_of_its_branch(
     found = waiting.result(SECONDS_MAX)
     assert (refused_by(found) if isinstance(found, Refused) else found) == answer
     assert shop.stock == stock
+
+
+@pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The pauses between the attempts of local transactions, which are recorded and skipped."""
+    recorded: list[float] = []
+    monkeypatch.setattr(retries, "sleep", lambda seconds, is_async: recorded.append(seconds))
+    return recorded
+
+
+@on("mongodb")
+@pytest.mark.parametrize("way", ["external step", "repeated completion"])
+def test_claim_without_a_handler_waits_for_the_running_call_of_its_branch(
+    shop: Shop, gate: Gate, pauses: list[float], way: str
+) -> None:
+    running = shop.start("try", gate.hold(shop.move_try))
+    assert gate.inside.wait(SECONDS_MAX)
+    if way == "external step":
+        call = IncomingCall("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
+        claim = partial(run_call, ExternalFence(shop.fence), call, shop.for_fence(pending))
+    else:
+        claim = partial(shop.fence.completed_answer, ("x", "b"), Operation.TRY)
+    waiting = shop._threads.submit(claim)
+    wait_until(lambda: len(pauses) > retries.ATTEMPTS_MAX or waiting.done())
+    gate.open()
+
+    assert waiting.result(SECONDS_MAX) == running.result(SECONDS_MAX)
+
+
+@on("mongodb")
+@pytest.mark.usefixtures("pauses")
+def test_conflict_resets_the_count_of_other_aborts(shop: Shop) -> None:
+    def transient(name: str) -> OperationFailure:
+        details = {"codeName": name, "errorLabels": ["TransientTransactionError"]}
+        return OperationFailure(name, details=details)
+
+    aborts = ["SnapshotUnavailable"] * (retries.ATTEMPTS_MAX - 1)
+    names = [*aborts, "WriteConflict", *aborts]
+
+    def reserve(session: Any) -> bytes:
+        if names:
+            raise transient(names.pop())
+        return shop.move_try(session)
+
+    assert isinstance(shop.run("try", reserve), Ok)
+    assert (shop.stock, names) == ((8, 2, 0), [])
 
 
 # ---------------------------------------------------------------- participants
