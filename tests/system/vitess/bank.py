@@ -76,7 +76,7 @@ class Account(NamedTuple):
 
 def vschema(**columns: str) -> dict[str, Any]:
     """Return the bank's VSchema, in which cards are also found through a lookup vindex."""
-    tables = {"accounts": "id", "cards": "id", "trypact_fence": "shard_by_id"}
+    tables = {"accounts": "id", "cards": "id", "trypact_fence": "shard_by_id", "by_xid": "xid"}
     schema = sharded_by_hash(**tables | columns)
     schema["vindexes"]["numbers"] = {"type": "lookup_unique", "params": _LOOKUP, "owner": "cards"}
     schema["tables"]["cards"]["column_vindexes"].append({"column": "number", "name": "numbers"})

@@ -6,10 +6,11 @@ from contextlib import closing, suppress
 import pymysql
 import pytest
 from django.db import connections, transaction
+from sqlalchemy import MetaData
 from trypact._call import Ok, Refused
-from trypact._drivers.sqlalchemy.transaction import SqlAlchemyTransaction
 from trypact._statements import catalog
 from trypact.errors import ParticipantError, Refuse
+from trypact.fence import SqlAlchemyFence, fence_table
 from trypact.fence import _routines as routines
 from trypact.fence._rules import RUN_INDIVIDUALLY
 from trypact.outbox import Outbox
@@ -27,7 +28,6 @@ from tests.system.vitess.bank import (
     Account,
     Bank,
     Service,
-    sharded_fence,
 )
 from tests.system.vitess.keyspaces import on_server
 
@@ -65,9 +65,16 @@ def bank() -> Iterator[Bank]:
         cluster.remove()
 
 
-def kill_sessions(shard: Shard) -> None:
-    """End the MySQL sessions with uncommitted writes, as pt-kill would."""
-    on_server(shard, *(f"KILL {session}" for (session,) in on_server(shard, _WRITING)))
+def kill_before_commit(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
+    """End a shard's writing sessions before PyMySQL's next COMMIT, as pt-kill could."""
+    commit = pymysql.Connection.commit
+
+    def kill_and_commit(connection: pymysql.Connection) -> None:
+        monkeypatch.setattr(pymysql.Connection, "commit", commit)
+        on_server(shard, *(f"KILL {session}" for (session,) in on_server(shard, _WRITING)))
+        commit(connection)
+
+    monkeypatch.setattr(pymysql.Connection, "commit", kill_and_commit)
 
 
 @each_case
@@ -106,7 +113,7 @@ def test_write_on_a_second_shard_stores_nothing(
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("is_apart", [False, True])
 def test_commit_is_not_torn_when_the_session_of_the_debit_is_killed(
-    bank: Bank, way: str, is_apart: bool
+    bank: Bank, way: str, is_apart: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the two-phase commit, trypact's row would be stored without the debit."""
     name = bank.name_on(bank.shards[0])
@@ -114,7 +121,7 @@ def test_commit_is_not_torn_when_the_session_of_the_debit_is_killed(
 
     def debit_and_kill(connection) -> None:
         account.debit(connection)
-        kill_sessions(account.shard)
+        kill_before_commit(account.shard, monkeypatch)
 
     with closing(Service(bank, "pymysql", name)) as service, suppress(Exception):
         WAYS[way].method(service, name, debit_and_kill)
@@ -244,24 +251,21 @@ def test_transaction_of_django_may_read_all_shards_after_a_rollback(bank: Bank) 
 def test_cleanup_deletes_no_row_when_its_marker_is_lost(
     bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commit = SqlAlchemyTransaction._commit
-    sharded_fence(bank.engine()).identity()
-    marker = "SELECT 1 FROM trypact_fence WHERE xid = ''"
+    fence = SqlAlchemyFence(bank.engine(), table=fence_table(MetaData(), "by_xid"))
+    fence.create_tables()
+    fence.identity()
+    marker = "SELECT 1 FROM by_xid WHERE xid = ''"
     with_rows, with_marker = sorted(bank.shards, key=lambda shard: on_server(shard, marker))
     xid = bank.name_on(with_rows)
+    with closing(Service(bank, "pymysql", "")) as service:
+        run_call(fence, service.call_of(xid), lambda *_: b"")
+    bank.sql(f"UPDATE by_xid SET updated_at = 1, not_after = 1 WHERE xid = '{xid}'")
 
-    def kill_and_commit(self) -> None:
-        kill_sessions(with_marker)
-        commit(self)
+    kill_before_commit(with_marker, monkeypatch)
+    with pytest.raises(Exception, match="may or may not have been committed"):
+        clean_up(fence, {xid: CLOSED}, participant="bank")
 
-    with closing(Service(bank, "pymysql", xid)) as service:
-        service.call(xid, lambda db: None)
-        bank.sql(f"UPDATE trypact_fence SET updated_at = 1, not_after = 1 WHERE xid = '{xid}'")
-        monkeypatch.setattr(SqlAlchemyTransaction, "_commit", kill_and_commit)
-        with pytest.raises(Exception, match="may or may not have been committed"):
-            clean_up(service.fence, {xid: CLOSED}, participant="bank")
-
-    assert WAYS["call"].is_stored(bank, xid)
+    assert bank.sql(f"SELECT 1 FROM by_xid WHERE xid = '{xid}'")
 
 
 @each_driver
