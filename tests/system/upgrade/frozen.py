@@ -17,6 +17,9 @@ MIGRATIONS = (
     "coordinator/trypact_coordinator/journal/migrations/*/[0-9]*.sql",
     "sdk/trypact/django/migrations/[0-9]*.py",
 )
+# A database runs each migration only once, so an edit would not reach the existing databases. The
+# new path of a module that has only moved changes nothing in a database, and is accepted.
+MOVED_MODULES = {"trypact._security.public_roles": "trypact._shared.security.public_roles"}
 FORMATS = "tests/system/upgrade/formats"
 ROUTINES = "sdk/trypact/fence/_routines"
 # The intended changes of the HTTP contract, each with the words of its upgrade step.
@@ -85,7 +88,10 @@ CHECKS = (grpc_contract, http_contract, migrations, stored_formats, fence_routin
 
 def _changed_files(released: Path, current: Path, pattern: str) -> Iterator[str]:
     for path in _paths(released, pattern):
-        if _code(released / path) != _code(current / path):
+        expected = _code(released / path)
+        for old, new in MOVED_MODULES.items():
+            expected = expected.replace(f"from {old} import ", f"from {new} import ")
+        if _code(current / path) != expected:
             yield f"{path}: is released, and must stay unchanged; add another file"
 
 

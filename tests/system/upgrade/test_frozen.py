@@ -15,6 +15,7 @@ from tests.system.upgrade.openapi_changes import incompatible_changes
 pytestmark = pytest.mark.reads_repository
 
 DJANGO = "sdk/trypact/django/migrations/0001_initial.py"
+REVOCATION = "sdk/trypact/django/migrations/0002_revoke_public_roles.py"
 ROUTINES = "sdk/trypact/fence/_routines"
 FORMATS = "tests/system/upgrade/formats"
 OPENAPI = (ROOT / "proto/openapi.yaml").read_text()
@@ -55,6 +56,7 @@ def tree(tmp_path: Path) -> Path:
             for name in ("sqlite", "postgres", "mysql")
         ),
         (frozen.migrations, DJANGO, "max_length=128", "max_length=200", "released"),
+        (frozen.migrations, REVOCATION, ".public_roles import", ".urls import", "released"),
         (frozen.stored_formats, f"{FORMATS}/transaction_1.txt", "01", "02", "released"),
         (frozen.stored_formats, f"{FORMATS}/participant_1.txt", "(128)", "(200)", "released"),
         (frozen.fence_routines, f"{ROUTINES}/mysql.sql", "(128)", "(200)", "no longer has"),
