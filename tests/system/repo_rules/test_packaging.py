@@ -23,7 +23,9 @@ MAY_IMPORT = {
     "trypact": [
         "trypact[django,mongodb,msgspec,otel,psycopg,redis,testing,tls]",
         "trypact[kafka,nats,rabbitmq,rocketmq]",
-        # For `trypact outbox relay`, which comes with the extra `server`.
+        # For `trypact participant serve` and `trypact outbox relay`, which come with the extra
+        # `server`.
+        "jsonschema",
         "prometheus-client",
         # An application that imports the integration for its framework has installed it.
         "flask",
