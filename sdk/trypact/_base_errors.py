@@ -67,21 +67,19 @@ class PayloadError(TrypactError):
         field: the path of the invalid field, "lines[0].sku"; empty for the whole payload.
         why: the reason, which continues a sentence about the field, as "is missing" does.
         is_sentence: whether `why` is a sentence of its own instead, such as a validator's message.
-        expected: the field's type, such as "an integer", if the value has another type in JSON;
-            otherwise empty.
 
         >>> tcc("inventory.reserve", {"pieces": {1, 2}})
         Traceback (most recent call last):
         trypact.errors.PayloadError: payload.pieces is of type set, which is not supported (for ...)
     """
 
-    def __init__(
-        self, field: str, why: str, *, is_sentence: bool = False, expected: str = ""
-    ) -> None:
+    # The field's type, such as "an integer", if our own decoder has found another type in JSON.
+    _expected = ""
+
+    def __init__(self, field: str, why: str, *, is_sentence: bool = False) -> None:
         self.field = field
         self.why = why
         self.is_sentence = is_sentence
-        self.expected = expected
         if is_sentence:
             super().__init__(f"{field}: {why}" if field else why)
         else:

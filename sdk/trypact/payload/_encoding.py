@@ -207,7 +207,9 @@ def _reader(wanted: Any, strict: bool) -> _Reader:
 
 def _wrong(value: Any, path: str, wanted: str) -> PayloadError:
     given = "null" if value is None else _JSON_NAMES.get(type(value), "a value")
-    return PayloadError(path, f"is {given}, not {wanted}", expected=wanted)
+    error = PayloadError(path, f"is {given}, not {wanted}")
+    error._expected = wanted  # noqa: SLF001
+    return error
 
 
 _JSON_NAMES: dict[type, str] = {
