@@ -15,7 +15,7 @@ INTERNAL = {
     "Fence": (
         "apply_once completed_answer delete_expired dialect fail_batch generated_bytes_max "
         "groups_calls has_short_lock_waits identity inspect is_async list_expired now "
-        "run_and_complete runs_local_commits schemas skip store"
+        "retries run_and_complete runs_local_commits schemas skip store"
     ),
     "Inbox": "finish other_groups store_unreadable stored take_as_running",
     "Outbox": (
