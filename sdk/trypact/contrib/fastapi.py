@@ -29,6 +29,7 @@ from trypact.instrumentation import TransactionObserver
 lazy from trypact.outbox._outbox import Outbox
 
 __all__ = ["Trypact"]
+__dir__ = __all__.copy  # Otherwise `help` would resolve a lazy import that needs SQLAlchemy.
 
 _request_scope: ContextVar[Scope] = ContextVar("trypact.request_scope")
 

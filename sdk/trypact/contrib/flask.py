@@ -28,6 +28,7 @@ from trypact.instrumentation import TransactionObserver
 lazy from trypact.outbox._outbox import Outbox
 
 __all__ = ["Trypact"]
+__dir__ = __all__.copy  # Otherwise `help` would resolve a lazy import that needs SQLAlchemy.
 
 
 class Trypact:
