@@ -58,7 +58,9 @@ def test_sync_class_has_the_members_of_the_async_class(async_class: type, sync_c
 def test_sync_method_has_the_parameters_of_the_async_method(name: str) -> None:
     async_method, sync_method = TWINS[name]
 
-    assert parameters(sync_method) == parameters(async_method)
+    assert parameters(sync_method) == parameters(async_method), (
+        f"give the synchronous version of {name} the same parameters, in the same order"
+    )
 
 
 @pytest.mark.parametrize("name", sorted(TWINS.keys() - DIFFERENT))
@@ -75,7 +77,9 @@ def test_method_docstring_describes_every_parameter(name: str) -> None:
 
     described = re.findall(r"^    \**(\w+):", section, re.MULTILINE)
 
-    assert described == [each.name for each in parameters(method) if each.name != "self"]
+    assert described == [each.name for each in parameters(method) if each.name != "self"], (
+        f"describe each parameter of {name} under `Args:`, in the order of its signature"
+    )
 
 
 def test_sync_client_constructor_has_the_arguments_of_the_async_client() -> None:

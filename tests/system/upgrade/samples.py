@@ -14,6 +14,11 @@ def recorded_blobs(file: Path = FORMATS / "transaction_2.txt") -> list[bytes]:
     return [bytes.fromhex(blob) for blob in file.read_text().split("\n\n")]
 
 
+def recording_of(blobs: list[bytes]) -> str:
+    """Return the text from which `recorded_blobs` reads these blobs."""
+    return "\n\n".join(blob.hex("\n", -48) for blob in blobs)
+
+
 def plain_transaction() -> Transaction:
     """Return the sample without databases, exceptions, shared results, copies and receipts."""
     tx = full_transaction()
