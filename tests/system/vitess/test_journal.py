@@ -448,6 +448,25 @@ async def test_takeover_waits_for_a_shard_that_commits_after_the_lease(
     assert await in_flight(successor, await successor.cluster.take_over(99)) == sorted(XIDS)
 
 
+async def test_takeover_locks_no_mark_while_another_one_has_the_same_shards(
+    keyspaces: Keyspaces, opener: Opener
+) -> None:
+    """Otherwise each could lock the marks of one server, and wait for those of the other."""
+    (holder, _), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+    await holder.close()
+    await successor._writer.run_named("wait_for_locks")
+    waits = "SELECT 1 FROM performance_schema.data_lock_waits"
+
+    with keyspaces.leases.primary.mysql.connect() as rival:
+        rival.query("SELECT id FROM vt_journal.shards FOR UPDATE")
+        taking = asyncio.create_task(successor.cluster.take_over(99))
+        await until(lambda: on_server(keyspaces.leases, waits))
+        for shard in keyspaces.shards:
+            assert on_server(shard, "SELECT 1 FROM marks FOR UPDATE NOWAIT")
+
+    assert await taking
+
+
 async def test_takeover_does_not_wait_for_a_locked_transaction(
     keyspaces: Keyspaces, opener: Opener
 ) -> None:

@@ -130,10 +130,11 @@ SELECT DISTINCT shard FROM transactions FORCE INDEX (transactions_timers) WHERE 
 INSERT INTO shards (id, holder) VALUES %(shards)s ON DUPLICATE KEY UPDATE id = id;
 
 -- name: take_over_shards
--- It first waits until the last batches of the former holders have ended on all servers.
-UPDATE /*+ INDEX(marks marks_epoch) */ marks SET is_taken_over = true WHERE epoch IN (%(holders)s);
+-- The marks make it wait until the last batches of the former holders have ended on all servers.
+-- They come second, because two takeovers that locked them at once could deadlock across servers.
 UPDATE shards FORCE INDEX (PRIMARY) SET holder = %(lease_epoch)s
 WHERE id IN (%(shards)s) AND holder IN (%(holders)s);
+UPDATE /*+ INDEX(marks marks_epoch) */ marks SET is_taken_over = true WHERE epoch IN (%(holders)s);
 
 -- name: pruned_xids
 -- Without the lock, a shard in REPEATABLE READ would use the snapshot of `stored_marks`. vtgate can
