@@ -13,7 +13,7 @@ from tests.support.harness import SAGA, Harness, branch, flush_journals, run_har
 from tests.support.scripted_participant import ok
 from tests.support.unpaid_order import HOUR_US, place_unpaid_order
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
 WHY = ("--reason", "ticket 7", "--actor", "ann")
 
 

@@ -10,7 +10,7 @@ from tests.support.cli import Result, run
 from tests.support.harness import MESSAGE, SAGA, Harness, branch, registration, run_harness
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
 BEGUN = 3
 
 

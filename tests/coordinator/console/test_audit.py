@@ -15,7 +15,7 @@ from tests.support.console import Browser, execute_until_stuck, sign_in, text_of
 from tests.support.harness import Harness, branch
 from tests.support.scripted_participant import ok
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
 
 
 async def pause(harness: Harness, xid: str, actor: str, reason: str) -> None:

@@ -16,7 +16,7 @@ from tests.support.harness import MESSAGE, Harness, branch
 from tests.support.scripted_participant import pends
 from tests.support.unpaid_order import HOUR_US, pay, place_unpaid_order
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
 
 REPORTS = {
     "retry": "Retried.",

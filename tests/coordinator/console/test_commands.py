@@ -12,7 +12,7 @@ from tests.support.harness import Harness, branch
 from tests.support.scripted_participant import ok
 from tests.support.unpaid_order import place_unpaid_order
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
 
 SKIP = f"/command/skip-branch?xid={quote('a/../b', safe='')}&branch=money"
 

@@ -25,7 +25,7 @@ from tests.support.repository import ROOT
 from tests.support.scripted_participant import errs, ok
 from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
 
 PAGE = (ROOT / "docs/how-to/troubleshooting.md").read_text()
 SECTION = PAGE.partition("\n## End a pivot that keeps failing\n")[2].partition("\n## ")[0]

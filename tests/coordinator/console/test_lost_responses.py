@@ -18,7 +18,7 @@ from tests.support.harness import Harness
 from tests.support.servers.process import free_address
 from tests.support.unpaid_order import place_unpaid_order
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
 
 COMMANDS = ("DecideTransaction", "PauseTransaction", "SetRateLimit")
 

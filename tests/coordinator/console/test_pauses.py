@@ -9,7 +9,7 @@ from tests.support.cli import run
 from tests.support.console import Browser, sign_in
 from tests.support.harness import Harness
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
 
 PAUSE, RESUME = (f"/participants/{name}?participant=inventory" for name in ("pause", "resume"))
 STOCK = "Unpaid orders keep their stock until the pause ends"

@@ -9,7 +9,7 @@ from trypact_coordinator.core.transaction import Decision
 from tests.support.http_participant import USE, Deployment, Respond, Service, raw, response
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.long_timeouts]
 
 RAISED = response(500, {"error": "handler_failed"})
 STILL_RUNNING = response(503, {"retry": "an earlier call is still running"}, retry_after="0")
