@@ -74,7 +74,6 @@ async def finish_return(purchase: Purchase) -> None:
         await purchase.returns.ChangeReturn(answer)
 
 
-@pytest.mark.one_case
 async def test_shop_finishes_the_open_orders_of_an_earlier_release(
     dump: ZipFile, databases: Mapping[str, Database]
 ) -> None:
