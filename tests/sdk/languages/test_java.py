@@ -201,3 +201,11 @@ def test_java_participant_names_the_remedy_when_jackson_is_too_old() -> None:
 
     with pytest.raises(OutputNotFound, match=r"needs Jackson 2.15 or later, but .* 2.13.5"):
         Service([java, *options, "http://unused", "1"], "")
+
+
+@pytest.mark.maven
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+def test_java_shops_compile() -> None:
+    """The tests that start these examples run in `make soak`."""
+    for *_, jar in (wallet.shop_command(), wallet.payment_command()):
+        assert Path(jar).is_file()

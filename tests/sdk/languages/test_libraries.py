@@ -22,6 +22,7 @@ from tests.sdk.languages.builds import (
     npm,
     start_limits,
     start_seats,
+    typescript_orders_command,
 )
 from tests.sdk.languages.conformance import check_conformance, documented_payload
 from tests.support.language_services import (
@@ -104,7 +105,6 @@ def test_go_code_passes_gofmt_vet_and_fix() -> None:
     assert go(GO_LIBRARY, "fix", "-race", "-diff", "./...") == ""
 
 
-@pytest.mark.soak
 @pytest.mark.go
 @pytest.mark.go_linters
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
@@ -145,6 +145,15 @@ def test_typescript_library_passes_its_tests(servers: dict[str, str]) -> None:
 @pytest.mark.node
 def test_typescript_code_passes_prettier() -> None:
     npm(TS_LIBRARY, "run", "lint")
+
+
+@pytest.mark.node
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+def test_typescript_order_service_passes_the_type_check() -> None:
+    """The tests that start this service run in `make soak`."""
+    _, program = typescript_orders_command()
+
+    assert Path(program).is_file()
 
 
 @pytest.mark.node
