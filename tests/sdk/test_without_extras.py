@@ -191,7 +191,6 @@ def link_environment(folder: Path, requirement: str) -> None:
         (packages / name).symlink_to(entries[name])
 
 
-@pytest.mark.soak
 def test_testing_kit_needs_only_its_extra(tmp_path: Path) -> None:
     link_environment(tmp_path / "venv", "trypact[testing,sqlalchemy]")
     tests = shutil.copy(Path(__file__).parent / "testing/application_tests.py", tmp_path)

@@ -36,8 +36,9 @@ def stock(tmp_path: Path) -> Participant:
 
 def test_kit_is_importable_without_the_libraries_of_the_server() -> None:
     assert not any(map(find_spec, ["asyncmy", "grpc_health", "psycopg", "uvicorn"]))
-    for module in pkgutil.walk_packages(testing.__path__, "trypact.testing."):
-        import_module(module.name)
+    for name in ("trypact.testing", "trypact_coordinator.testing"):
+        for module in pkgutil.walk_packages(import_module(name).__path__, f"{name}."):
+            import_module(module.name)
 
 
 @pytest.mark.asyncio
