@@ -12,7 +12,14 @@ CALL = IncomingCall("order-1", "b", "bank.pay", Kind.SAGA, Operation.TRY)
 
 
 @pytest.mark.parametrize(
-    ("payload", "key"), [(b'{"account": "Zo\\u00eb"}', "Zoë"), (b'{"account": 17}', "17")]
+    ("payload", "key"),
+    [
+        (b'{"account": "Zo\\u00eb"}', "Zoë"),
+        (b'{"account": 17}', "17"),
+        (b'{"account": "17"}', "17"),
+        # A no-break space, a non-joiner, and a character that Unicode has not assigned yet.
+        (b'{"account": "\\u00a0\\u200c\\u0378"}', "\u00a0\u200c\u0378"),
+    ],
 )
 def test_shard_key_is_the_field_of_the_payload(payload: bytes, key: str) -> None:
     assert shard_key(CALL._replace(payload=payload, metadata={"account": "other"}), COLUMN) == key
@@ -21,7 +28,15 @@ def test_shard_key_is_the_field_of_the_payload(payload: bytes, key: str) -> None
 @pytest.mark.parametrize(
     "payload",
     [
-        *(b"", b"\xff\x00", b'"account"', b"[1]", b"{}", b'{"account": null}'),
+        *(
+            b"",
+            b"\xff\x00",
+            b'"account"',
+            b"[1]",
+            b"{}",
+            b'{"account": null}',
+            b'{"account": 17.0}',
+        ),
         *(b'{"account": "\\ud800"}', b'{"account": "%b"}' % (b"x" * 256)),
     ],
     ids=lambda payload: repr(payload[:24]),

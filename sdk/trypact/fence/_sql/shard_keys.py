@@ -21,6 +21,9 @@ from trypact._database.queries import Result
 
 PREFIX = "shard_by_"
 _LENGTH_MAX = 255
+# Any text that the column can store. A branch must get the same key from each version of Python, so
+# this uses no property of Unicode.
+_KEY = re.compile(rf"[^\ud800-\udfff]{{1,{_LENGTH_MAX}}}")
 
 
 def add_shard_column(table: Table, field: str) -> None:
@@ -45,7 +48,7 @@ def shard_key(call: IncomingCall, column: str) -> str:
         in_payload = json.loads(call.payload)[field]
     for value in (in_payload, call.metadata.get(field)):
         key = str(value) if isinstance(value, str | int) else ""
-        if 0 < len(key) <= _LENGTH_MAX and key.isprintable():
+        if _KEY.fullmatch(key):
             return key
     return call.xid
 
