@@ -13,7 +13,7 @@ from trypact._call import Ok, Refused
 from trypact._enums import Operation
 from trypact._participant.calls.transient import is_transient
 from trypact.errors import FenceUnavailable
-from trypact.fence import SqlAlchemyFence, fence_table
+from trypact.fence import ExternalFence, SqlAlchemyFence, fence_table
 from trypact.fence._inspection import InspectQuery
 from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.outbox import Delivered, Message, Outbox, Relay
@@ -119,6 +119,16 @@ def test_calls_of_a_branch_meet_on_the_shard_of_its_account(bank: Bank, driver: 
             skip(missing)
 
     assert bank.cents(account) == 0
+
+
+def test_external_fence_finds_a_completed_row_on_the_shard_of_its_account(bank: Bank) -> None:
+    xid, account = map(bank.name_on, bank.shards)
+
+    with closing(Service(bank, "pymysql", account)) as service:
+        service.fence = ExternalFence(service.fence)
+        service.completer(xid, lambda db: None)
+
+        assert service.fence.completed_answer((xid, "b"), Operation.TRY) == Ok()
 
 
 def test_unsharded_fence_keeps_its_rows_when_it_gets_a_shard_key(bank: Bank) -> None:
