@@ -34,6 +34,7 @@ from tests.system.vitess.bank import (
     sharded_fence,
     vschema,
 )
+from tests.system.vitess.keyspaces import on_server
 
 pytestmark = [pytest.mark.mysql, pytest.mark.vitess, pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -144,21 +145,40 @@ def test_unsharded_fence_keeps_its_rows_when_it_gets_a_shard_key(bank: Bank) -> 
 
 def test_fence_is_rejected_when_calls_could_miss_their_rows(bank: Bank) -> None:
     engine = bank.engine()
-    for shard_by in ("", "other"):
-        fence = SqlAlchemyFence(engine, table=fence_table(sa.MetaData(), shard_by=shard_by))
+    for name, shard_by in (("trypact_fence", ""), ("trypact_fence", "other"), ("by_xid", "id")):
+        fence = SqlAlchemyFence(engine, table=fence_table(sa.MetaData(), name, shard_by=shard_by))
         fence.create_tables()
         # vtgate learns of a new column a moment later.
         with pytest.raises(ValueError, match="primary vindex"):
             wait_until(fence.identity, ignoring=(sa.exc.OperationalError,))
 
+    running = sharded_fence(engine)
+    running.identity()
     with closing(Service(bank, "pymysql", "")) as service:
         service.fence = SqlAlchemyFence(engine)
         service.call("from-before", lambda db: None)
     with pytest.raises(ValueError, match="rows from before `shard_by`"):
-        sharded_fence(engine).identity()
+        running.identity()
 
     bank.sql("DELETE FROM trypact_fence WHERE xid = 'from-before'")
-    assert sharded_fence(engine).identity()
+    assert running.identity()
+
+
+@pytest.mark.parametrize("number", [0, 1])
+def test_fence_is_rejected_when_rows_were_left_on_the_shards_of_their_xids(
+    bank: Bank, number: int
+) -> None:
+    """That is the result of replacing the vindex of a fence that was sharded by its xid."""
+    shard = bank.shards[number]
+    with closing(Service(bank, "pymysql", xid := bank.name_on(shard))) as service:
+        service.call(xid, lambda db: None)
+    on_server(shard, f"UPDATE trypact_fence SET shard_by_id = NULL WHERE xid = '{xid}'")
+
+    try:
+        with pytest.raises(ValueError, match="rows from before `shard_by`"):
+            sharded_fence(bank.engine()).identity()
+    finally:
+        on_server(shard, f"DELETE FROM trypact_fence WHERE xid = '{xid}'")
 
 
 @pytest.mark.parametrize("driver", ["pymysql", "django"])

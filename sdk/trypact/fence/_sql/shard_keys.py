@@ -53,19 +53,27 @@ def shard_key(call: IncomingCall, column: str) -> str:
     return call.xid
 
 
-def require_routable(name: str, column: str, send: Callable[[str], Result]) -> None:
-    """Raise UnsupportedDatabase if Vitess could send a call to another shard than its row."""
+def require_routable(
+    name: str, column: str, send: Callable[[str], Result], *, on_all_shards: bool
+) -> None:
+    """Raise UnsupportedDatabase if Vitess could send a call to another shard than its row.
+
+    Vitess moves all rows without a key to one shard, so the check needs no other one. But if the
+    vindex was replaced without a move, they are anywhere, and only `on_all_shards` finds them.
+    """
     select = f"SELECT 1 FROM {name} WHERE"  # noqa: S608
-    at_key = " AND ".join(f"{each} = '0'" for each in ("xid", "branch_id", column) if each)
+    at_key = f"{column} = '0'" if column else "xid = '0' AND branch_id = '0'"
     variant = plan_of(f"{select} {at_key}", send).get("Variant")
     if variant == "Scatter":
         raise UnsupportedDatabase(
             f"the primary vindex of the table {name} must be on its column {column or 'xid'}; "
             "correct the VSchema or the fence's `shard_by`"
         )
-    without_key = f"{select} {column} IS NULL AND xid <> '' LIMIT 1"
+    # Vitess selects a shard for IS NULL, but not for its synonym.
+    is_null = "<=> NULL" if on_all_shards else "IS NULL"
+    without_key = f"{select} {column} {is_null} AND xid <> '' LIMIT 1"
     if column and variant != "Unsharded" and send(without_key).rows:
         raise UnsupportedDatabase(
             f"the table {name} has rows from before `shard_by`, which their calls would miss on "
-            "several shards; keep it in its unsharded keyspace until cleanup has deleted them"
+            "several shards; keep it in an unsharded keyspace until cleanup has deleted them"
         )
