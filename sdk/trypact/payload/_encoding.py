@@ -208,7 +208,7 @@ def _reader(wanted: Any, strict: bool) -> _Reader:
 def _wrong(value: Any, path: str, wanted: str) -> PayloadError:
     given = "null" if value is None else _JSON_NAMES.get(type(value), "a value")
     error = PayloadError(path, f"is {given}, not {wanted}")
-    error._expected = wanted  # noqa: SLF001
+    error._expected = wanted  # noqa: SLF001 (own class)
     return error
 
 
