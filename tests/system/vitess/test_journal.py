@@ -423,6 +423,37 @@ async def test_prepared_commit_that_vitess_runs_again_overwrites_no_later_record
         assert await journal.load(record.transaction.xid) == record.transaction
 
 
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_takeover_that_a_shard_has_lost_is_completed_before_the_next_record(
+    keyspaces: Keyspaces, opener: Opener, is_restarted: bool
+) -> None:
+    """Otherwise a prepared commit of the former holder could overwrite that record."""
+    (holder, term), (successor, _) = await opened(opener, "a"), await opened(opener, "b")
+    await holder.close()
+    writer, shard = successor._writer, keyspaces.shards[1]
+    usable_marks = f"SELECT 1 FROM marks WHERE epoch = {term.epoch} AND NOT is_taken_over"
+
+    async def take_and_kill(limit: int | None) -> None:
+        del writer._take_free_shards
+        await writer._take_free_shards(limit)
+        kill_transactions(shard)
+
+    writer._take_free_shards = take_and_kill
+    with pytest.raises(JournalUnavailable):
+        await successor.cluster.take_over(99)
+    assert on_server(shard, usable_marks)
+
+    if is_restarted:
+        await successor.close()
+        held = (await opened(opener, "b"))[1].shards
+    else:
+        # The runtime retries with this limit, because no shard is free any more.
+        held = await successor.cluster.take_over(0)
+
+    assert set(term.shards) <= set(held)
+    assert not on_server(shard, usable_marks)
+
+
 async def test_takeover_waits_for_a_shard_that_commits_after_the_lease(
     keyspaces: Keyspaces, opener: Opener
 ) -> None:

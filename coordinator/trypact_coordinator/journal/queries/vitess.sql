@@ -136,6 +136,13 @@ UPDATE shards FORCE INDEX (PRIMARY) SET holder = %(lease_epoch)s
 WHERE id IN (%(shards)s) AND holder IN (%(holders)s);
 UPDATE /*+ INDEX(marks marks_epoch) */ marks SET is_taken_over = true WHERE epoch IN (%(holders)s);
 
+-- name: ended_marks
+SELECT epoch FROM last_marks WHERE number >= 0 AND epoch NOT IN (SELECT epoch FROM coordinators);
+
+-- name: take_over_marks
+UPDATE /*+ INDEX(marks marks_epoch) */ marks SET is_taken_over = true
+WHERE epoch IN (%(epochs)s) AND NOT is_taken_over;
+
 -- name: pruned_xids
 -- Without the lock, a shard in REPEATABLE READ would use the snapshot of `stored_marks`. vtgate can
 -- be set to ignore READ COMMITTED, and omits it if that is the default of the leases' server.

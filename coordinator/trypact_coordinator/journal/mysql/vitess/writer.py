@@ -143,6 +143,13 @@ class VitessWriter(MysqlWriter):
         await require_layout(self.connection)
         await super().take_over_shards(limit)
 
+    async def _take_free_shards(self, limit: int | None) -> None:
+        await super()._take_free_shards(limit)
+        # An interrupted takeover may have changed the holders, but not the marks on every server.
+        # Vitess could then run a prepared commit of the former holder again; see `advance_marks`.
+        if ended := [epoch for (epoch,) in await self.run_named("ended_marks")]:
+            await self.run_named("take_over_marks", epochs=ended)
+
     async def renew(self, number: int, health: bytes) -> Sequence[Row]:
         await self._save_mark()
         return await super().renew(number, health)
