@@ -38,7 +38,7 @@ func (s shop) pay(ctx context.Context, effect trypact.Effect, call orderCall) (P
 }
 
 func closeOrRefund(ctx context.Context, effect trypact.Effect, call orderCall) error {
-	// A missing payment is created and closed, in case a Try's request is still on its way.
+	// Cancel creates a missing payment and closes it, so that a late Try cannot open it.
 	payment, err := findOrCreate(ctx, effect, call)
 	if err != nil {
 		return err

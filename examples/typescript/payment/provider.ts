@@ -70,7 +70,7 @@ export async function pay(effect: Effect, call: Call<Order>) {
 }
 
 export async function closeOrRefund(effect: Effect, call: Call<Order>) {
-  // A missing payment is created and closed, in case a Try's request is still on its way.
+  // Cancel creates a missing payment and closes it, so that a late Try cannot open it.
   const page = (await call.tryResult<Page | null>()) ?? (await create(effect, call));
   const payment = await read(effect, page.id);
   if (payment.status === "open" || payment.status === "transferring") {

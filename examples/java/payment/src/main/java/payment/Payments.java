@@ -49,7 +49,7 @@ class Payments {
 
   Call.Accepted closeOrRefund(Call<Order> call, Effect effect) {
     Page stored = call.tryResult(PAY);
-    // A missing payment is created and closed, in case a Try's request is still on its way.
+    // Cancel creates a missing payment and closes it, so that a late Try cannot open it.
     String id = stored == null ? create(call, effect).id() : stored.id();
     Payment payment = provider.read(id);
     return switch (payment.status()) {
